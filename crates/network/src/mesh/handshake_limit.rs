@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 const MIN_LIMIT: usize = 16;
 const MAX_LIMIT: usize = 1024;
-/// A handshake that takes less time is quick. So is one that is close to the fastest, because the worker may be distant.
+/// The threshold for a quick handshake. For a distant worker, 9/8 of its fastest handshake applies if that is longer.
 const QUICK_HANDSHAKE: Duration = Duration::from_secs(1);
 
 pub(super) struct HandshakeLimit {
@@ -22,7 +22,7 @@ pub(super) struct HandshakeLimit {
 }
 
 struct LimitState {
-    /// The number of permits, including those in use.
+    /// The sum of the available and the acquired permits.
     limit: usize,
     fastest_success: Option<Duration>,
 }
@@ -39,7 +39,7 @@ impl HandshakeLimit {
         self.permits.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// Runs `handshake`. A slow one lowers the limit, and a quick success raises it if it is exhausted.
+    /// Runs `handshake`. A slow handshake lowers the limit, and a quick success raises an exhausted limit.
     pub async fn run<T, E>(
         &self,
         permit: OwnedSemaphorePermit,

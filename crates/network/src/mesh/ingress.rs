@@ -93,7 +93,7 @@ async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> 
     let Preamble { task_id, target_port, .. } = preamble.ok_or(io::ErrorKind::InvalidData)?;
     let dialed = tokio::select! {
         biased;
-        // Ingress has closed the control connection, so the attempt must not delay those that are still wanted.
+        // Ingress has closed the control connection, so cancel the attempt to free its place in the handshake queue.
         _ = ingress.read_u8() => return Ok(()),
         dialed = dial::connect_for_ingress(core, &task_id, target_port) => dialed,
     };
