@@ -74,6 +74,11 @@ impl FirstDay<'_> {
             QemuAccelerator::Kvm => 200,
             QemuAccelerator::Emulation => 50,
         });
+        // A starting worker tests each installed runtime. Under emulation, the test of gVisor stalls a machine for up to a
+        // minute. The image has gVisor only for the drill; a plain server does not.
+        for server in lab.machines() {
+            drill.shell(&server.name(), "rm /usr/bin/runsc")?;
+        }
         let mut init = provision::ctl(lab);
         init.args(["cluster", "init", "--packages"])
             .arg(previous_dir.as_deref().unwrap_or(self.package_dir))
