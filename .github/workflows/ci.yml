@@ -18,7 +18,7 @@ jobs:
         suite: [default, cluster, services, network, data, docker, monitoring, console, software, examples, release, sim, vm]
     container:
       # Instructions are counted with this compiler; see tools/bench/instructions.json.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Labs limit their containers. In a cgroup namespace of its own the job's processes would be where the kernel then
       # wants none (cgroup v2).
       options: --privileged --cgroupns=host
@@ -41,7 +41,7 @@ jobs:
   debian-13:
     runs-on: ubuntu-latest
     container:
-      image: rust:1.95-trixie
+      image: rust:1.100-trixie
       options: --privileged --cgroupns=host
       volumes:
         - tmp:/tmp
@@ -83,7 +83,7 @@ jobs:
           clusterctl doctor
   arm64:
     runs-on: ubuntu-latest
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: rustup target add aarch64-unknown-linux-gnu

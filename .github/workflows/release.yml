@@ -18,7 +18,7 @@ jobs:
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -43,8 +43,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal --target ${{ matrix.target }}
-      - run: cargo +1.95 build --release --locked --package cluster-ctl --target ${{ matrix.target }}
+      - run: rustup toolchain install 1.100 --profile minimal --target ${{ matrix.target }}
+      - run: cargo +1.100 build --release --locked --package cluster-ctl --target ${{ matrix.target }}
       - run: |
           mkdir dist
           cp target/${{ matrix.target }}/release/clusterctl dist/clusterctl-macos-${{ matrix.architecture }}

@@ -74,7 +74,7 @@ struct TunnelNetwork(String);
 impl TunnelNetwork {
     async fn open(&self) -> io::Result<NetSocket> {
         let host = self.0.split(':').next().unwrap_or_default().to_owned();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = cluster_identity::crypto_provider();
         let schemes = provider.signature_verification_algorithms.supported_schemes();
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -158,7 +158,7 @@ fn best_match(auths: &BTreeMap<String, Option<AuthEntry>>, registry: &str) -> Op
         let name = normalize_registry(name);
         let rest = registry.strip_prefix(&name)?;
         let is_within = rest.is_empty() || rest.starts_with('/');
-        Some((name.len(), entry.as_ref()?.credentials()?)).filter(|_| is_within)
+        is_within.then_some((name.len(), entry.as_ref()?.credentials()?))
     });
     matching.max_by_key(|(length, _)| *length).map(|(_, credentials)| credentials)
 }

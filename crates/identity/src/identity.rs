@@ -322,7 +322,7 @@ impl Identity {
             certificate::pem_to_der_chain(&self.chain_pem).map_err(IdentityError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.expose().as_bytes())
             .map_err(IdentityError::Key)?;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crate::tls::crypto_provider();
         rustls::sign::CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => IdentityError::KeyMismatch,
             other => IdentityError::UnsupportedKeyType(other),

@@ -46,7 +46,7 @@ pub use tls::pinned::PinnedCa;
 pub use tls::server::{
     AcceptError, PeerInfo, TlsConn, TlsIncoming, TlsPeer, TlsServer, serve_tls, serve_tls_until,
 };
-pub use tls::{AlpnProtocol, TlsError, TlsIdentity};
+pub use tls::{AlpnProtocol, TlsError, TlsIdentity, crypto_provider};
 pub use token::{JoinSecret, JoinToken, TokenError};
 pub use unlock::{UnlockError, UnlockKey};
 

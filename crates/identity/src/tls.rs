@@ -266,7 +266,9 @@ impl ProtocolConfigs {
     }
 }
 
-pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+/// Returns the cryptographic algorithms for a TLS configuration.
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

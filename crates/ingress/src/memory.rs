@@ -72,7 +72,7 @@ impl UploadBudget {
         let grant = |free: u32| {
             free.saturating_sub(self.reserve).max(max_from_reserve).min(requested).min(free)
         };
-        self.free.fetch_update(Relaxed, Relaxed, |free| Some(free - grant(free))).map_or(0, grant)
+        self.free.try_update(Relaxed, Relaxed, |free| Some(free - grant(free))).map_or(0, grant)
     }
 
     pub fn release(&self, bytes: u32) {

@@ -51,7 +51,7 @@ impl ErrorCount {
 impl RecentResponses {
     pub fn record(&self, is_error: bool) {
         // A healthy service changes nothing, so its threads do not compete for this value.
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |old| {
+        let _ = self.0.try_update(Relaxed, Relaxed, |old| {
             let (responses, errors) =
                 (((old >> 32) as u32) << 1 | 1, (old as u32) << 1 | u32::from(is_error));
             Some(u64::from(responses) << 32 | u64::from(errors)).filter(|new| *new != old)

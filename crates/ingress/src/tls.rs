@@ -26,6 +26,7 @@ pub struct TlsSettings {
 }
 
 impl Default for TlsSettings {
+    #[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
     fn default() -> Self {
         Self { provider: Arc::new(ring::default_provider()), ticketer: ring::Ticketer::new().ok() }
     }

@@ -83,7 +83,7 @@ fn run(cli: ManagerArgs) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<ManagerRemovedError>() => {
-            report_error(&error);
+            let _ = report_error(&error);
             ExitCode::from(EXIT_CODE_REMOVED)
         }
         Err(error) => report_error(&error),

@@ -22,7 +22,6 @@
 mod admission;
 mod response_headers;
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -216,7 +215,7 @@ impl ConnectionAcceptor {
 
     /// Routes connections until `incoming` ends, and then waits forever. Returning would close the accept queues, which
     /// the servers would treat as a signal to shut down.
-    async fn run(mut self, mut incoming: TlsIncoming) -> Infallible {
+    async fn run(mut self, mut incoming: TlsIncoming) -> ! {
         while let Some(Ok(connection)) = incoming.next().await {
             let peer = connection.info().peer.as_ref();
             let peer = peer.filter(|peer| !self.identity.is_denied(&peer.node_id));

@@ -98,7 +98,11 @@ impl TestNode {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(self.metrics_ca.cert_pem().as_bytes());
         roots.add(root.unwrap()).unwrap();
-        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let config = ClientConfig::builder_with_provider(cluster_identity::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         let name = role_server_name(Role::Worker, "c1").try_into().unwrap();
         let socket = TcpStream::connect(self.address).await?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;

@@ -25,13 +25,13 @@ static WAKE_FD: AtomicI32 = AtomicI32::new(-1);
 
 unsafe extern "C" {
     fn signal(signum: i32, handler: usize) -> usize;
-    fn write(fd: i32, bytes: *const u8, count: usize) -> isize;
+    fn write(fd: i32, bytes: *const std::ffi::c_void, count: usize) -> isize;
 }
 
 extern "C" fn wake(_signum: i32) {
     let byte = 1u8;
     // SAFETY: write(2) is async-signal-safe, the fd is never closed, `byte` outlives the call.
-    unsafe { write(WAKE_FD.load(Ordering::Relaxed), &raw const byte, 1) };
+    unsafe { write(WAKE_FD.load(Ordering::Relaxed), (&raw const byte).cast(), 1) };
 }
 
 /// Installs the SIGTERM handler. With `IGNORE_TERM=1`, the signal is logged and otherwise ignored.

@@ -56,9 +56,8 @@ impl MockIssuer {
             cluster.lab().in_netns("worker-1", || TcpListener::bind("0.0.0.0:0")).unwrap().unwrap();
         let url = format!("https://{address}:{}", listener.local_addr().unwrap().port());
         let chain = vec![CertificateDer::from_pem_file(&files.certificate).unwrap()];
-        let builder = rustls::ServerConfig::builder_with_provider(
-            rustls::crypto::ring::default_provider().into(),
-        );
+        let builder =
+            rustls::ServerConfig::builder_with_provider(cluster_identity::crypto_provider());
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = Arc::new(
             builder

@@ -89,8 +89,7 @@ pub fn assert_no_downtime(
 fn tls_config(ca: &str) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).expect("the CA")).expect("a root");
-    let config =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = ClientConfig::builder_with_provider(cluster_identity::crypto_provider());
     let config = config.with_safe_default_protocol_versions().expect("versions of TLS");
     Arc::new(config.with_root_certificates(roots).with_no_client_auth())
 }

@@ -213,7 +213,7 @@ impl SshSession {
                 printable_lines(&String::from_utf8_lossy(&line))
                     .iter()
                     .for_each(|line| on_message(line));
-                stderr.extend(line.into_iter().chain([b'\n']));
+                stderr.extend(line.into_iter().chain(*b"\n"));
             }
             Ok(stderr)
         };

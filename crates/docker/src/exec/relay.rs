@@ -4,7 +4,6 @@
 //! output. Input is read from the client only when the worker has granted flow-control credit: the number of bytes that
 //! it can accept. Closing the input does not close the output.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,7 +173,7 @@ async fn send_input(
     mut input: impl AsyncRead + Unpin,
     credit: &Semaphore,
     requests: &mpsc::Sender<ExecRequest>,
-) -> Infallible {
+) -> ! {
     let mut buffer = vec![0; INPUT_BUFFER_BYTES];
     // The permit is acquired only to wait for credit. The bytes that are actually read are deducted below.
     while let Ok(permit) = credit.acquire().await {
@@ -194,7 +193,7 @@ async fn send_input(
 async fn send_resizes(
     mut sizes: watch::Receiver<TerminalSize>,
     requests: &mpsc::Sender<ExecRequest>,
-) -> Infallible {
+) -> ! {
     while sizes.changed().await.is_ok() {
         let size = *sizes.borrow_and_update();
         send(requests, RequestItem::Resize(size)).await;

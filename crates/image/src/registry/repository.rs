@@ -112,7 +112,7 @@ fn next_page_query(header: &str) -> Option<&str> {
         let is_next = parameters
             .split([';', ','])
             .any(|parameter| ["rel=next", "rel=\"next\""].contains(&parameter.trim()));
-        Some(url.split_once('?')?.1).filter(|_| is_next)
+        is_next.then_some(url.split_once('?')?.1)
     })
 }
 

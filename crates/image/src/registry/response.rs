@@ -58,7 +58,7 @@ impl RegistryResponse {
 
     /// Returns the responding host, unless it is the registry itself.
     pub(super) fn external_host(&self) -> Option<String> {
-        Some(self.remote.host.clone()).filter(|_| self.remote.is_external)
+        self.remote.is_external.then(|| self.remote.host.clone())
     }
 
     /// Returns the target URL if this response is a redirect.

@@ -38,7 +38,7 @@ pub(super) fn client_config(
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", dir.display())))?,
         None => RegistryCerts::default(),
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     let verifier = if skip_verify {
         RegistryCertVerifier { webpki: None, trusted: Vec::new(), provider: Arc::clone(&provider) }
     } else {
@@ -60,8 +60,13 @@ pub fn tls_config_from_pem(pem: &str) -> io::Result<ClientConfig> {
         "" => rustls_native_certs::load_native_certs().certs,
         _ => CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect(),
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     Ok(config_builder(RegistryCertVerifier::new(trusted, &provider)?)?.with_no_client_auth())
+}
+
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
+fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn config_builder(
@@ -227,7 +232,7 @@ mod tests {
         (certificate, _, key): &(CertificateDer<'static>, String, KeyPair),
     ) -> Result<(), rustls::Error> {
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let server_tls = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -47,7 +47,7 @@ fn parse_extents<'a>(
     if numbers.len() % 2 == 1 {
         return Err(MALFORMED);
     }
-    Ok(numbers.chunks_exact(2).map(|pair| DataExtent { offset: pair[0], bytes: pair[1] }).collect())
+    Ok(numbers.as_chunks().0.iter().map(|&[offset, bytes]| DataExtent { offset, bytes }).collect())
 }
 
 fn parse_decimal(text: &[u8]) -> Option<u64> {

@@ -113,6 +113,11 @@ impl RegistryProcess {
     }
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
+fn install_crypto_provider() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
 fn sample_image(compress: fn(&[u8]) -> Vec<u8>) -> TestImage {
     let layers = (0..5).map(|i: u8| TarBuilder::new().file(&format!("f{i}"), &[i]).bytes());
     TestImage::build(layers.collect(), compress, &Platform::host())
@@ -120,7 +125,7 @@ fn sample_image(compress: fn(&[u8]) -> Vec<u8>) -> TestImage {
 
 #[tokio::test]
 async fn pull_honors_policy_and_pinned_digest() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let Some(registry) = RegistryProcess::start(RegistryFeatures::default()).await else { return };
     for (i, compress) in [gzip, zstd].into_iter().enumerate() {
         let image = sample_image(compress);
@@ -160,7 +165,7 @@ async fn pull_honors_policy_and_pinned_digest() {
 
 #[tokio::test]
 async fn private_registry_requires_valid_credentials() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let Some(registry) =
         RegistryProcess::start(RegistryFeatures { auth: true, ..RegistryFeatures::default() })
             .await
@@ -196,7 +201,7 @@ async fn private_registry_requires_valid_credentials() {
 /// As in Docker, any certificate is accepted on loopback.
 #[tokio::test]
 async fn loopback_registry_may_use_self_signed_certificate() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let features = RegistryFeatures { tls: true, ..RegistryFeatures::default() };
     let Some(registry) = RegistryProcess::start(features).await else { return };
     let image = sample_image(gzip);

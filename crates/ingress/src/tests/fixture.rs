@@ -217,6 +217,7 @@ impl TestProxy {
         let chains =
             self.config.certificates.values().map(|certificate| certificate.chain_pem.as_bytes());
         roots.add_parsable_certificates(chains.flat_map(PemObject::from_pem_slice));
+        #[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
         let mut config = rustls::ClientConfig::builder_with_provider(
             rustls::crypto::ring::default_provider().into(),
         )

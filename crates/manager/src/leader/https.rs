@@ -1,6 +1,5 @@
 //! Shared setup of the leader's HTTP clients: trust roots, limits, and the proxy from `HTTPS_PROXY` and `NO_PROXY`.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster_daemon::{error_chain, run_blocking};
@@ -15,7 +14,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Returns a builder for a client that does not follow redirects.
 pub fn client_builder(roots: RootCertStore) -> anyhow::Result<reqwest::ClientBuilder> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = cluster_identity::crypto_provider();
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

@@ -187,9 +187,9 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     let first_lock_index = lock_index(&cluster.managers[2]);
     cluster.managers[2].kill();
     let new_key = get_unlock_key(&cluster, true).await;
-    for manager in 0..2 {
+    for manager in &cluster.managers[..2] {
         eventually("the new lock", async || {
-            cluster.managers[manager].read_log().matches("data folder locked").nth(1).map(|_| ())
+            manager.read_log().matches("data folder locked").nth(1).map(|_| ())
         })
         .await;
     }

@@ -37,8 +37,8 @@ pub fn check_element_batches(changes: &[u8]) {
     let mut desired = DesiredRouterState { node: "n".to_owned(), ..DesiredRouterState::default() };
     let mut before = RulesetElements::default();
     let mut sets = KernelSets::new();
-    for change in changes.chunks_exact(3).take(16) {
-        let (service, first, count) = (change[0] % 8, change[1], change[2]);
+    for &[service, first, count] in changes.as_chunks().0.iter().take(16) {
+        let service = service % 8;
         let tasks: BTreeSet<Ipv4Addr> =
             (0..u32::from(count)).map(|task| Ipv4Addr::from(u32::from(first) + task)).collect();
         let id = format!("t{service}");

@@ -53,7 +53,7 @@ async fn backup_tolerates_vanishing_files() {
     fs::write(source.join("stays"), "rows").unwrap();
     let repository = init_repository(dir.path()).await;
     let churn = async {
-        for number in 0u64.. {
+        for number in 0..u64::MAX {
             fs::write(source.join((number + 200).to_string()), [1; 1000]).unwrap();
             let _ = fs::remove_file(source.join(number.to_string()));
             tokio::task::yield_now().await;

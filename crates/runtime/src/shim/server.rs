@@ -119,8 +119,8 @@ impl ShimServer {
             clients: Vec::new(),
         };
         loop {
-            for index in 0..2 {
-                if ready.output[index] {
+            for (index, is_ready) in ready.output.into_iter().enumerate() {
+                if is_ready {
                     self.output.copy_chunk(index)?;
                 }
             }

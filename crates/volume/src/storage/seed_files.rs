@@ -84,7 +84,8 @@ pub fn seed(volume: &Path, files: &[SeedFile]) -> io::Result<Vec<PathBuf>> {
     let mut skipped_paths = Vec::new();
     for file in files {
         let path_key = fingerprint(file.path.as_os_str().as_encoded_bytes());
-        let index = records.chunks_exact(RECORD_BYTES).position(|record| record[..8] == path_key);
+        let index =
+            records.as_chunks::<RECORD_BYTES>().0.iter().position(|record| record[..8] == path_key);
         let seeded = index.map(|index| {
             let offset = index * RECORD_BYTES + 8;
             let mut result = Fingerprint::default();

@@ -7,7 +7,6 @@
 //!
 //! *On failure*: if one container cannot be stopped, the other containers are still stopped.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -90,7 +89,7 @@ pub(super) fn run(args: StopContainersArgs) -> anyhow::Result<()> {
 }
 
 /// Keeps extending systemd's stop timeout, so that a slow stop does not get this process killed.
-pub(super) async fn extend_stop_timeout() -> Infallible {
+pub(super) async fn extend_stop_timeout() -> ! {
     loop {
         systemd::extend_timeout(TIMEOUT_EXTENSION);
         tokio::time::sleep(EXTENSION_INTERVAL).await;

@@ -174,7 +174,7 @@ fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, ClientSetupError> {
 
 /// Returns a TLS config without root certificates. Plain HTTP uses it, so that it also works on a host without CAs.
 fn tls_without_roots() -> Result<ClientConfig, ClientSetupError> {
-    let provider = rustls::crypto::ring::default_provider().into();
+    let provider = cluster_identity::crypto_provider();
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| ClientSetupError::Client(error.to_string()))?;

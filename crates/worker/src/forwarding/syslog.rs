@@ -129,7 +129,7 @@ mod tests {
     async fn send_succeeds_if_receiver_waits_for_tcp_eof() {
         let cert = rcgen::generate_simple_self_signed(["logs".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(cert.signing_key.serialize_der().into());
-        let provider = rustls::crypto::ring::default_provider().into();
+        let provider = cluster_identity::crypto_provider();
         let server = ServerConfig::builder_with_provider(provider);
         let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let server = server.with_single_cert(vec![cert.cert.der().clone()], key).unwrap();

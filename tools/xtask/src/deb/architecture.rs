@@ -69,7 +69,10 @@ impl DebArchitecture {
         })])?;
         let target = self.rust_target();
         if !has_standard_library(&target)? {
-            cargo.env("RUSTC", conda::rustc(&target)?);
+            let rustc = conda::rustc(&target).with_context(|| {
+                format!("no compiler for {target} is available; run `rustup target add {target}`")
+            })?;
+            cargo.env("RUSTC", rustc);
         }
         let linker_variable =
             format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));

@@ -44,7 +44,8 @@ pub fn actionlint() -> Result<PathBuf> {
 
 /// Installs a Rust compiler with the standard library for `target`.
 pub fn rustc(target: &str) -> Result<PathBuf> {
-    ensure("rustc", &["rust ==1.94.0", &format!("rust-std-{target} ==1.94.0")])
+    let version = concat!(env!("CARGO_PKG_RUST_VERSION"), ".*");
+    ensure("rustc", &[&format!("rust {version}"), &format!("rust-std-{target} {version}")])
 }
 
 /// Installs packages unless they are already installed, and returns the path of the binary `name`.

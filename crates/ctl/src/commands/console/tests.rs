@@ -1,7 +1,7 @@
 //! Tests of the console against a scripted manager, without a browser.
 
 use std::fmt::Debug;
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
 use std::net::TcpStream;
 use std::time::Duration;
 

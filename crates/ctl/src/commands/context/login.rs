@@ -109,7 +109,7 @@ async fn request_github_token(audience: &str) -> Result<String, Error> {
         )
     })?;
     // A provider may be installed already.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    drop(std::sync::Arc::unwrap_or_clone(cluster_identity::crypto_provider()).install_default());
     let request = async {
         let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build()?;
         let response =

@@ -196,7 +196,7 @@ fn autoscaled_replicas_are_reported_but_not_stored() {
 #[test]
 fn previous_spec_reflects_any_kind_of_last_update() {
     let previous_of = |service: &pb::Service, rollback_target: &pb::Service| {
-        let previous_task = Some(task(rollback_target)).filter(|_| service.previous > 0);
+        let previous_task = (service.previous > 0).then(|| task(rollback_target));
         previous_spec(service, &to_docker_spec(service, &networks()), previous_task, &networks())
     };
     let first = create_service(&web_spec(json!({})));

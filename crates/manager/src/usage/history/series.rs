@@ -80,11 +80,11 @@ impl PointRing {
 
     fn from_pb(resolution: Resolution, points: Option<history_series::Points>) -> Self {
         let history_series::Points { last_step, packed } = points.unwrap_or_default();
-        let point = |bytes: &[u8]| {
+        let point = |bytes: &[u8; 8]| {
             PackedPoint([0, 2, 4, 6].map(|at| u16::from_le_bytes([bytes[at], bytes[at + 1]])))
         };
         let skipped = (packed.len() / 8).saturating_sub(resolution.steps);
-        Self { last_step, points: packed.chunks_exact(8).skip(skipped).map(point).collect() }
+        Self { last_step, points: packed.as_chunks().0.iter().skip(skipped).map(point).collect() }
     }
 }
 

@@ -228,7 +228,7 @@ pub fn server_certificate() -> [String; 3] {
 
 /// Verifies a certificate chain for `name` as a TLS client would.
 pub fn verify_chain(root: &str, chain: &str, name: &str) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = cluster_identity::crypto_provider();
     let roots = Arc::new(trusted_roots(root).unwrap());
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build().unwrap();
     let chain: Vec<_> =

@@ -25,6 +25,7 @@ pub(super) struct HttpsClient {
     request: String,
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum algorithms; see deny.toml")]
 pub(super) fn tls_config(ca: &Path) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca)?)?;

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,11 +17,8 @@ use crate::output::{BoardRow, ServiceBoard, ServiceStage};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Errors are ignored, because the deploy's own requests report them.
-pub async fn poll_services(
-    board: Option<Rc<RefCell<ServiceBoard>>>,
-    mut client: Client,
-) -> Infallible {
-    let Some(board) = board else { return std::future::pending().await };
+pub async fn poll_services(board: Option<Rc<RefCell<ServiceBoard>>>, mut client: Client) -> ! {
+    let Some(board) = board else { std::future::pending().await };
     loop {
         let services = client.all_services(true).await.unwrap_or_default();
         let by_name: BTreeMap<&str, &Service> =
