@@ -23,7 +23,7 @@ use cluster_tests::released::{DAEMONS, link_binaries};
 use cluster_tests::{Cluster, install, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::service_discovery::IDLE_CLIENT;
 use crate::upgrades::{restart_daemon, wait_for_healthy_nodes};

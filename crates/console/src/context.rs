@@ -8,7 +8,7 @@ use cluster_client::{Client, Error};
 use cluster_pb::control::v1::InUse;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::Cluster;
 use crate::location::Url;
@@ -108,7 +108,7 @@ impl PageContext {
     }
 
     /// Renders a time of day, with its date if that is not within the last day.
-    pub fn time(&self, at_ms: u64) -> Markup {
+    pub fn time(&self, at_ms: u64) -> Html {
         let pattern = if self.now_ms.abs_diff(at_ms) < DAY_MS { "%H:%M" } else { "%Y-%m-%d %H:%M" };
         html! { time title=(self.format_time(at_ms, "%Y-%m-%d %H:%M:%S %Z")) { (self.format_time(at_ms, pattern)) } }
     }
@@ -134,5 +134,5 @@ pub fn timestamp(at_ms: u64) -> Timestamp {
 }
 
 pub fn format_time(time_zone: &TimeZone, at_ms: u64, pattern: &str) -> String {
-    timestamp(at_ms).to_zoned(time_zone.clone()).strftime(pattern).to_string()
+    timestamp(at_ms).to_zoned_datetime(time_zone.clone()).strftime(pattern).to_string()
 }

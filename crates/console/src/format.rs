@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use cluster_input::quote::truncate_with_ellipsis;
-use maud::Markup;
+use maud::Html;
 
 /// Maximum length of a message or value from the cluster, in characters.
 const MAX_TEXT_CHARS: usize = 400;
@@ -106,7 +106,7 @@ pub fn is_invisible(c: char) -> bool {
 
 /// Returns the HTML that is sent to the browser. Control characters and direction marks become visible marks, because
 /// users' text could otherwise hide or reorder the text around it.
-pub fn finish(markup: Markup) -> String {
+pub fn finish(markup: Html) -> String {
     let html = markup.into_string();
     let mut output = String::with_capacity(html.len());
     for c in html.chars() {

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use cluster_client::Error;
 use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::control::v1::{ClusterEvent, GetHistoryRequest, GetHistoryResponse, HistoryPoint};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{PageContext, timestamp};
 use crate::format;
@@ -95,7 +95,7 @@ pub fn timeline(
     history: Result<Option<GetHistoryResponse>, Error>,
     graphs: impl FnOnce(&GetHistoryResponse) -> Vec<Graph>,
     is_relevant: impl Fn(&ClusterEvent) -> bool,
-) -> Markup {
+) -> Html {
     let mut history = match history {
         Ok(Some(history)) if history.points.len() > 1 => history,
         Ok(_) => return html! {},
@@ -147,7 +147,7 @@ pub fn timeline(
     )
 }
 
-fn render_graph(graph: &Graph, history: &GetHistoryResponse, marks: &[Mark]) -> Markup {
+fn render_graph(graph: &Graph, history: &GetHistoryResponse, marks: &[Mark]) -> Html {
     let values: Vec<Option<u64>> = history.points.iter().map(graph.value).collect();
     let limit = graph.limit.as_ref().map(|(limit, _)| *limit);
     let top = values.iter().flatten().copied().chain(limit).fold(graph.min_top.max(1), u64::max)
@@ -223,7 +223,7 @@ impl Mark {
     }
 
     /// A phone has room only for the label of the first mark.
-    fn render(&self, is_first: bool) -> Markup {
+    fn render(&self, is_first: bool) -> Html {
         let (offset, anchor) =
             if self.extent.0 + 1.0 < self.position { (-9, "end") } else { (9, "start") };
         html! {

@@ -1,7 +1,7 @@
 //! The components that pages share. `maud` escapes all text, and this crate never bypasses that.
 
 use cluster_client::Error;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use crate::context::PageContext;
 use crate::format;
@@ -86,14 +86,19 @@ icons! {
     User: "M5.3 5a2.7 2.7 0 1 0 5.4 0a2.7 2.7 0 1 0-5.4 0M2.8 13.8a5.2 4.2 0 0 1 10.4 0",
 }
 
-impl Render for Icon {
-    fn render(&self) -> Markup {
-        html! { svg.icon aria-hidden="true" { use href={ "#i" (*self as usize) } {} } }
+impl ToHtml for Icon {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output
+            .push(html! { svg.icon aria-hidden="true" { use href={ "#i" (*self as usize) } {} } });
     }
 }
 
+pub fn is_empty(content: &Html) -> bool {
+    content.clone().into_string().is_empty()
+}
+
 /// Defines the icons that the rest of the page refers to.
-pub fn icon_definitions() -> Markup {
+pub fn icon_definitions() -> Html {
     html! {
         svg.unseen aria-hidden="true" {
             @for (number, path) in ICON_PATHS.iter().enumerate() {
@@ -121,30 +126,30 @@ impl Status {
         Self { icon, ..self }
     }
 
-    pub fn pill(&self) -> Markup {
+    pub fn pill(&self) -> Html {
         html! { span.state.pill.(self.tone.class()) { (self.icon) (self.label) } }
     }
 }
 
-impl Render for Status {
-    fn render(&self) -> Markup {
-        html! { span.state.(self.tone.class()) { (self.icon) (self.label) } }
+impl ToHtml for Status {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(html! { span.state.(self.tone.class()) { (self.icon) (self.label) } });
     }
 }
 
 /// Renders the heading of a list page, which answers the reader's question, and a line with details.
-pub fn title(heading: &str, details: &str) -> Markup {
+pub fn title(heading: &str, details: &str) -> Html {
     html! { div.title { div { h1 { (heading) } p { (details) } } } }
 }
 
 /// Renders the heading of an object's page.
 pub fn object_title(
-    path: Markup,
+    path: Html,
     name: &str,
     status: Option<&Status>,
-    details: Markup,
-    buttons: Markup,
-) -> Markup {
+    details: Html,
+    buttons: Html,
+) -> Html {
     html! {
         div.title {
             div {
@@ -158,12 +163,12 @@ pub fn object_title(
     }
 }
 
-pub fn card(heading: &str, aside: Markup, content: Markup) -> Markup {
+pub fn card(heading: &str, aside: Html, content: Html) -> Html {
     html! { section.card { header { h2 { (heading) } (aside) } (content) } }
 }
 
 /// Renders one item of a `ul.troubles`.
-pub fn message_row(tone: Tone, heading: &str, note: &str, text: Markup, buttons: Markup) -> Markup {
+pub fn message_row(tone: Tone, heading: &str, note: &str, text: Html, buttons: Html) -> Html {
     html! {
         li {
             span.badge.(tone.class()) { (tone.icon()) }
@@ -173,17 +178,17 @@ pub fn message_row(tone: Tone, heading: &str, note: &str, text: Markup, buttons:
     }
 }
 
-pub fn message(tone: Tone, heading: &str, text: Markup) -> Markup {
+pub fn message(tone: Tone, heading: &str, text: Html) -> Html {
     html! { ul.card.troubles { (message_row(tone, heading, "", text, html! {})) } }
 }
 
 /// Renders a text of the API, in which commands and names stand between backticks.
-pub fn prose(text: &str) -> Markup {
+pub fn prose(text: &str) -> Html {
     html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
 }
 
 /// Renders the statement with which a long text begins, and shows the advice after it on a click.
-pub fn prose_with_details(text: &str) -> Markup {
+pub fn prose_with_details(text: &str) -> Html {
     let is_outside_code =
         |(end, _): &(usize, &str)| text[..*end].matches('`').count().is_multiple_of(2);
     let end =
@@ -198,7 +203,7 @@ pub fn prose_with_details(text: &str) -> Markup {
 }
 
 /// Renders a value that may be a password, so that it appears only after a click, and not in a screenshot.
-pub fn concealed(value: Markup) -> Markup {
+pub fn concealed(value: Html) -> Html {
     html! { details.concealed { summary aria-label="Show or hide the value" {} span { (value) } } }
 }
 
@@ -207,7 +212,7 @@ pub fn tabs(
     context: &PageContext,
     label: &str,
     tabs: impl IntoIterator<Item = (Url, &'static str)>,
-) -> Markup {
+) -> Html {
     html! {
         nav.tabs aria-label=(label) {
             @for (url, text) in tabs {
@@ -218,7 +223,7 @@ pub fn tabs(
 }
 
 /// Renders an error with its code, causes and hint.
-pub fn error_text(error: &Error) -> Markup {
+pub fn error_text(error: &Error) -> Html {
     html! {
         (prose(&format::sentence(&error.message)))
         @for detail in error.causes.iter().chain(&error.hint).take(6) { " " (prose(&format::capitalize(&format::sentence(detail)))) }
@@ -227,16 +232,16 @@ pub fn error_text(error: &Error) -> Markup {
 }
 
 /// Renders the error of one region.
-pub fn failed_region(subject: &str, error: &Error) -> Markup {
+pub fn failed_region(subject: &str, error: &Error) -> Html {
     message(Tone::Warn, &format!("Failed to read {subject}"), error_text(error))
 }
 
 /// Renders a list that has no items, with a command that creates the first one.
-pub fn empty_list(context: &PageContext, text: &str, arguments: &[&str]) -> Markup {
+pub fn empty_list(context: &PageContext, text: &str, arguments: &[&str]) -> Html {
     html! { section.card.empty { p { (text) } (command(&context.command_line(arguments))) } }
 }
 
-pub fn command(words: &[String]) -> Markup {
+pub fn command(words: &[String]) -> Html {
     html! {
         div.command {
             code { @for (index, word) in words.iter().enumerate() { @if index > 0 { " " } span { (word) } } }
@@ -250,7 +255,7 @@ pub fn percent(part: u64, whole: u64) -> u64 {
 }
 
 /// Renders a bar for the used and the reserved share, in percent.
-pub fn meter(used: u64, reserved: u64) -> Markup {
+pub fn meter(used: u64, reserved: u64) -> Html {
     html! {
         svg.meter.warn[used >= 90] aria-hidden="true" {
             @if reserved > 0 { rect.reserved width={ (reserved) "%" } height="5" rx="2.5" {} }
@@ -260,7 +265,7 @@ pub fn meter(used: u64, reserved: u64) -> Markup {
 }
 
 /// Renders a table whose last column may have an empty heading, for buttons.
-pub fn table(headings: &[&str], rows: Markup) -> Markup {
+pub fn table(headings: &[&str], rows: Html) -> Html {
     html! {
         table {
             thead { tr { @for heading in headings {
@@ -272,12 +277,12 @@ pub fn table(headings: &[&str], rows: Markup) -> Markup {
 }
 
 /// Renders a table cell. A phone shows `name` in front of it, instead of the column's heading.
-pub fn cell(name: &str, content: impl Render) -> Markup {
+pub fn cell(name: &str, content: impl ToHtml) -> Html {
     html! { td data-name=(name) { (content) } }
 }
 
 /// Renders links that set a query parameter to one of several values. The empty value is the default.
-pub fn choices(url: &Url, label: &str, parameter: &str, options: &[(&str, &str)]) -> Markup {
+pub fn choices(url: &Url, label: &str, parameter: &str, options: &[(&str, &str)]) -> Html {
     html! {
         nav.range aria-label=(label) {
             @for (value, text) in options {
@@ -289,7 +294,7 @@ pub fn choices(url: &Url, label: &str, parameter: &str, options: &[(&str, &str)]
 }
 
 /// Renders a form for the parameter `q`, which keeps the other parameters.
-pub fn search_form(url: &Url, label: &str) -> Markup {
+pub fn search_form(url: &Url, label: &str) -> Html {
     html! {
         form.filter role="search" aria-label=(label) {
             @for (name, value) in url.query().iter().filter(|(name, _)| !["q", "page", "sent"].contains(&name.as_str())) {
@@ -308,7 +313,7 @@ pub fn matches_search(url: &Url, texts: &[&str]) -> bool {
 }
 
 /// Returns the items of the page that the parameter `page` selects, and the links to the neighbouring pages.
-pub fn paginate<'a, T>(url: &Url, items: &'a [T], page_size: usize) -> (&'a [T], Markup) {
+pub fn paginate<'a, T>(url: &Url, items: &'a [T], page_size: usize) -> (&'a [T], Html) {
     let pages = items.len().div_ceil(page_size).max(1);
     let page = url.get("page").parse().unwrap_or(1usize).clamp(1, pages);
     let (start, end) = ((page - 1) * page_size, items.len().min(page * page_size));

@@ -1,6 +1,6 @@
 //! The frame around every page. Its regions have ids, by which live updates replace them.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::context::PageContext;
 use crate::html::{self, Icon, Status, Tone};
@@ -54,7 +54,7 @@ impl Section {
     }
 }
 
-pub fn document(title: &str, head: Markup, body: Markup) -> Markup {
+pub fn document(title: &str, head: Html, body: Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -73,7 +73,7 @@ pub fn document(title: &str, head: Markup, body: Markup) -> Markup {
     }
 }
 
-pub fn logo() -> Markup {
+pub fn logo() -> Html {
     html! {
         svg.mark viewBox="0 0 30 30" aria-hidden="true" {
             @for (x, y, radius) in [(8, 8, "1.5"), (16, 8, "3"), (8, 16, "1.5"), (16, 16, "1.5")] {
@@ -83,7 +83,7 @@ pub fn logo() -> Markup {
     }
 }
 
-pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
+pub fn navigation(context: &PageContext, cluster_count: usize) -> Html {
     let segments = context.url.segments();
     let current = match segments.get(2).copied().unwrap_or_default() {
         "tasks" | "logs" | "shell" | "files" | "stacks" => Section::Services.path(),
@@ -127,7 +127,7 @@ pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
     }
 }
 
-fn trouble_count(context: &PageContext, section: Section) -> Markup {
+fn trouble_count(context: &PageContext, section: Section) -> Html {
     let mut troubles = context
         .troubles
         .iter()
@@ -150,7 +150,7 @@ pub fn connection_status(context: &PageContext) -> Status {
 }
 
 /// Renders the message about the connection. The class `offline` greys out the page.
-pub fn banner(context: &PageContext) -> Markup {
+pub fn banner(context: &PageContext) -> Html {
     let has_content = context.snapshot.objects.is_some();
     html! {
         div #banner role="status" {
@@ -169,7 +169,7 @@ pub fn banner(context: &PageContext) -> Markup {
     }
 }
 
-pub fn content(context: &PageContext, page: &Markup) -> Markup {
+pub fn content(context: &PageContext, page: &Html) -> Html {
     html! {
         div #content {
             @for (subject, error) in &context.objects.errors { (html::failed_region(&format!("the {subject}"), error)) }

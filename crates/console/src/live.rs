@@ -44,7 +44,7 @@ async fn serve<F: Future>(socket: WebSocket, produce: impl FnOnce(RegionSender) 
     }
 }
 
-async fn send_if_changed(sender: &RegionSender, last: &mut String, region: maud::Markup) {
+async fn send_if_changed(sender: &RegionSender, last: &mut String, region: maud::Html) {
     let html = format::finish(region);
     if html != *last {
         last.clone_from(&html);

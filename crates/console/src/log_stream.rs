@@ -15,7 +15,7 @@ use cluster_pb::control::v1::{LogLine, LogSearch, LogsRequest, LogsResponse};
 use cluster_wire::log_resume::LogDeduplicator;
 use futures::StreamExt as _;
 use jiff::tz::TimeZone;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, sleep};
 use tonic::Streaming;
@@ -111,7 +111,7 @@ fn source(line: &LogLine) -> String {
     }
 }
 
-pub fn render_item(item: &Item, time_zone: &TimeZone, shows_source: bool) -> Markup {
+pub fn render_item(item: &Item, time_zone: &TimeZone, shows_source: bool) -> Html {
     html! {
         @match item {
             Item::Notice(text) => div.notice { (format::shorten(text)) }

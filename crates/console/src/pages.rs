@@ -22,7 +22,7 @@ mod volumes;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub use self::service::cause;
 use crate::actions::{self, Action};
@@ -32,12 +32,12 @@ use crate::location::Url;
 
 pub struct Page {
     pub title: String,
-    pub content: Markup,
+    pub content: Html,
     pub is_found: bool,
 }
 
 impl Page {
-    fn new(title: &str, content: Markup) -> Self {
+    fn new(title: &str, content: Html) -> Self {
         Self { title: title.to_owned(), content, is_found: true }
     }
 

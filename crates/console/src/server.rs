@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use futures::future::BoxFuture;
-use maud::{Markup, html};
+use maud::html;
 
 use crate::context::PageContext;
 use crate::location::Url;
@@ -218,7 +218,7 @@ fn local_sign_in_page(was_refused: bool) -> Response {
 }
 
 /// With `needs_click`, the script only fills the key in, so that the preview of a link in a chat cannot spend it.
-pub fn sign_in_page(was_refused: bool, help: Markup, needs_click: bool) -> Response {
+pub fn sign_in_page(was_refused: bool, help: maud::Html, needs_click: bool) -> Response {
     let content = html! {
         main.narrow {
             (layout::logo())
@@ -240,7 +240,7 @@ pub fn not_found() -> Response {
 }
 
 /// Returns a page without the navigation of a cluster.
-pub fn plain_page(status: StatusCode, title: &str, content: Markup) -> Response {
+pub fn plain_page(status: StatusCode, title: &str, content: maud::Html) -> Response {
     let document = layout::document(&format!("{title} · clusterctl"), html! {}, content);
     (status, Html(format::finish(document))).into_response()
 }

@@ -23,7 +23,7 @@ use cluster_model::NodeId;
 use cluster_model::rights::Rights;
 use cluster_model::user::SESSION_LIFETIME_MS;
 use jiff::tz::TimeZone;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::io::DuplexStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -291,7 +291,7 @@ fn sign_in_page(was_refused: bool) -> Response {
     server::sign_in_page(was_refused, help, true)
 }
 
-fn account_page(account: &Account, result: Markup) -> Response {
+fn account_page(account: &Account, result: Html) -> Response {
     let content = html! {
         main.narrow {
             (layout::logo())

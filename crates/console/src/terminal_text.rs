@@ -1,7 +1,7 @@
 //! Renders a line of a task's output. Of its terminal codes, only the basic colours and bold type are kept.
 
 use cluster_input::quote::truncate_with_ellipsis;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const MAX_LINE_CHARS: usize = 2_000;
 
@@ -35,7 +35,7 @@ impl TextStyle {
     }
 }
 
-pub fn render(bytes: &[u8]) -> Markup {
+pub fn render(bytes: &[u8]) -> Html {
     let line = truncate_with_ellipsis(
         String::from_utf8_lossy(bytes).trim_end_matches(['\r', '\n']),
         MAX_LINE_CHARS,

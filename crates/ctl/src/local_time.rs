@@ -112,7 +112,7 @@ impl UserTimeZone {
 
     fn format_with(&self, at_ms: u64, pattern: &str) -> String {
         match i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()) {
-            Some(at) => at.to_zoned(self.0.clone()).strftime(pattern).to_string(),
+            Some(at) => at.to_zoned_datetime(self.0.clone()).strftime(pattern).to_string(),
             None => "after the year 9999".to_owned(),
         }
     }

@@ -24,7 +24,7 @@ pub fn new_token() -> Result<String, token::TokenError> {
 /// Returns the token's SHA-256 digest as 64 hex digits. The cluster stores only this digest. Tokens are random, so a
 /// fast hash is sufficient.
 pub fn digest(token: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(token))
+    hex::encode(Sha256::digest(token))
 }
 
 /// Compares two digests in constant time.

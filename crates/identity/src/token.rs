@@ -8,8 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use cluster_input::text;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use subtle::ConstantTimeEq;
 
 use crate::base32;
@@ -50,7 +50,7 @@ pub struct JoinSecret([u8; SECRET_BYTES]);
 impl JoinSecret {
     pub fn generate() -> Result<Self, TokenError> {
         let mut bytes = [0; SECRET_BYTES];
-        OsRng.try_fill_bytes(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
+        SysRng.try_fill_bytes(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
         Ok(Self(bytes))
     }
 

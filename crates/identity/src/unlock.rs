@@ -2,8 +2,8 @@
 //!
 //! This module never prints a key. [`UnlockKey::expose`] returns it for display to its owner.
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use subtle::ConstantTimeEq;
 
 use crate::base32;
@@ -31,7 +31,7 @@ pub struct UnlockKey([u8; KEY_BYTES]);
 impl UnlockKey {
     pub fn generate() -> Result<Self, UnlockError> {
         let mut bytes = [0; KEY_BYTES];
-        OsRng.try_fill_bytes(&mut bytes).map_err(|_| UnlockError::NoRandomness)?;
+        SysRng.try_fill_bytes(&mut bytes).map_err(|_| UnlockError::NoRandomness)?;
         Ok(Self(bytes))
     }
 

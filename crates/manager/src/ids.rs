@@ -1,7 +1,7 @@
 //! Random ids. They are generated here and passed in commands, because `apply` must not use randomness.
 
 use cluster_model::TaskId;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 pub fn random_id() -> u64 {
     rand::rng().random()

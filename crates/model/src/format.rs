@@ -31,8 +31,6 @@ use crate::state::{State, Tables};
 use crate::task::Task;
 use crate::version::ClusterVersion;
 
-/// The maximum size of one string or byte field in a state of 0.3.0. Validation keeps fields far below this.
-const MAX_LEGACY_FIELD_BYTES: usize = 16 << 20;
 /// Tasks are written in blocks of about this size. Each block is prefixed with its length.
 const TASK_BLOCK_BYTES: usize = 256 << 10;
 
@@ -44,11 +42,26 @@ pub enum FormatError {
     #[error("the payload is from a newer version (format {0})")]
     Newer(u8),
     #[error("the payload does not match its layout")]
-    Positional(#[from] postcard::Error),
+    Positional(#[from] PositionalDecodeError),
+    #[error("the payload cannot be encoded")]
+    Unencodable(#[from] PositionalEncodeError),
     #[error("the payload does not match its fields")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+pub type PositionalDecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, !>;
+pub type PositionalEncodeError = postcard::SerializerError<!, !>;
+
+/// Encodes a value with postcard, after a version byte.
+pub fn encode_positional<T: Serialize + ?Sized>(
+    version_byte: u8,
+    value: &T,
+) -> Result<Vec<u8>, PositionalEncodeError> {
+    let mut bytes = vec![version_byte];
+    postcard::to_extend(value, &mut bytes)?;
+    Ok(bytes)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,7 +106,7 @@ fn serialize_envelope(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
     };
     let stored =
         StoredEnvelope { user: Cow::Borrowed(&envelope.user), at_ms: envelope.at_ms, body };
-    Ok(postcard::to_extend(&stored, vec![0])?)
+    Ok(encode_positional(0, &stored)?)
 }
 
 /// Decodes a command of this or any earlier release.
@@ -143,7 +156,7 @@ pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result
         while bytes.len() < TASK_BLOCK_BYTES
             && let Some(task) = tasks.next()
         {
-            bytes = postcard::to_extend(&ExtendedRow::new(task)?, bytes)?;
+            postcard::to_extend(&ExtendedRow::new(task)?, &mut bytes)?;
         }
         out.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -153,13 +166,16 @@ pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result
     }
 }
 
-/// Decodes a state of this or any earlier release, and leaves `input` just after the state's last byte.
+/// Decodes a state of this or any earlier release. Nothing may follow the state in `input`.
 pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
     let mut version_byte = [0];
     input.read_exact(&mut version_byte)?;
     let [version_byte] = version_byte;
     if (1..=legacy::state::LAST_FORMAT).contains(&version_byte) {
-        let (layout, _) = postcard::from_io((input, &mut vec![0; MAX_LEGACY_FIELD_BYTES]))?;
+        let mut bytes = Vec::new();
+        input.read_to_end(&mut bytes)?;
+        let layout = postcard::from_bytes_exact(&bytes)?;
+        drop(bytes);
         return Ok(legacy::state::upgrade(version_byte, layout).into());
     }
     supported_version(version_byte)?;

@@ -15,7 +15,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use rand::RngCore as _;
+use rand::Rng as _;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 

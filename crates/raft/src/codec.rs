@@ -3,6 +3,7 @@
 //! Commands and states have their own format in [`cluster_model::format`].
 
 use bytes::Bytes;
+use cluster_model::format::{PositionalDecodeError, PositionalEncodeError, encode_positional};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,16 +21,15 @@ pub enum CodecError {
     NewerFormat(u8),
     /// The bytes do not decode as the expected type.
     #[error("the payload is malformed")]
-    Malformed(#[source] postcard::Error),
+    Malformed(#[source] PositionalDecodeError),
     /// The value cannot be serialized.
     #[error("the payload cannot be encoded")]
-    Unencodable(#[source] postcard::Error),
+    Unencodable(#[source] PositionalEncodeError),
 }
 
 /// Encodes a value, prefixed with the version byte.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, CodecError> {
-    let bytes =
-        postcard::to_extend(value, vec![FORMAT_VERSION]).map_err(CodecError::Unencodable)?;
+    let bytes = encode_positional(FORMAT_VERSION, value).map_err(CodecError::Unencodable)?;
     Ok(bytes.into())
 }
 

@@ -366,7 +366,7 @@ fn run_and_wait(start: impl FnOnce(DoneCallback) -> Result<(), StorageError>) {
 
 /// Returns `RegisterNode`, which has the variant index 7, as 0.1.0 encoded it.
 fn register_node_of_0_1_0(number: u64) -> bytes::Bytes {
-    postcard::to_extend(&(7u8, number, format!("n{number}"), number), vec![1]).unwrap().into()
+    format::encode_positional(1, &(7u8, number, format!("n{number}"), number)).unwrap().into()
 }
 
 fn entries() -> Vec<LogEntry> {

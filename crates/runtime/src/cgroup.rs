@@ -202,7 +202,7 @@ impl Cgroup {
     }
 
     /// Creates the cgroup and its ancestors with cgroup v2; with v1 this is left to the backend. Concurrent calls are
-    /// safe, whereas concurrent creation by libcontainer fails for all but the first caller.
+    /// safe.
     pub fn create_dirs(&self) -> io::Result<()> {
         match self.v2_dir().filter(|_| self.hierarchies.is_unified()) {
             Some(dir) => fs::create_dir_all(dir),

@@ -27,7 +27,7 @@ use cluster_daemon::lock;
 use cluster_identity::{Context, TlsClient, TlsIdentity};
 use cluster_lab::Lab;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 
 use crate::check::RuleViolation;

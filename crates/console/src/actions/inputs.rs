@@ -3,7 +3,7 @@
 use cluster_model::rights::UserRole;
 use cluster_model::runtime::USERNS_AUTO;
 use cluster_wire::states::{HasState as _, NodeState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Action, ActionKind, volume};
 use crate::context::PageContext;
@@ -68,12 +68,12 @@ pub fn with_stored_value(context: &PageContext, action: &Action) -> Action {
     }
 }
 
-fn text_field(label: &str, name: &str, value: &str, example: &str) -> Markup {
+fn text_field(label: &str, name: &str, value: &str, example: &str) -> Html {
     html! { label { (label) input name=(name) value=(value) placeholder=(example) autocomplete="off" spellcheck="false"; } }
 }
 
 /// Renders the fields for the action's values. Their form loads the sheet again, with the forecast for the new value.
-pub fn render_input(context: &PageContext, action: &Action) -> Markup {
+pub fn render_input(context: &PageContext, action: &Action) -> Html {
     let Action { value, extra, target, kind } = action;
     let field = match action.kind {
         ActionKind::Scale => {

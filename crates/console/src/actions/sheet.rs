@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error};
 use cluster_model::alerts::AlertKind;
 use cluster_pb::control::v1::ForecastResponse;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::inputs::{heading, render_input, with_stored_value};
 use super::{Action, ActionKind, ActionPlan, forecast};
@@ -23,7 +23,7 @@ const PREVIEW_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Renders the button that opens an action's sheet, if the user may carry the action out or propose it. It is disabled
 /// while the cluster has no leader.
-pub fn button(context: &PageContext, label: &str, action: &Action, is_primary: bool) -> Markup {
+pub fn button(context: &PageContext, label: &str, action: &Action, is_primary: bool) -> Html {
     let label = match context.objects.offer(action) {
         Offer::Direct => label.to_owned(),
         Offer::Proposal => format!("Propose to {}", label.to_lowercase()),
@@ -55,7 +55,7 @@ async fn preview(action: &Action, mut client: Client) -> Result<Preview, Error> 
 }
 
 /// Renders a sheet as part of a live page, or nothing while actions are off.
-pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &Action) -> Markup {
+pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &Action) -> Html {
     if !context.has_leader() || context.objects.offer(action) == Offer::Nothing {
         return html! {};
     }
@@ -79,7 +79,7 @@ pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &
 }
 
 /// Renders the page of a sheet. The script shows the element `dialog-content` of such a page in a dialog.
-pub async fn render_sheet(context: &PageContext, action: &Action) -> Markup {
+pub async fn render_sheet(context: &PageContext, action: &Action) -> Html {
     let draft = context.cluster.actions.draft(context.url.get("draft"));
     let draft = draft.filter(|draft| (draft.kind, &draft.target) == (action.kind, &action.target));
     let action = &draft.unwrap_or_else(|| with_stored_value(context, action));
@@ -116,7 +116,7 @@ pub async fn render_sheet(context: &PageContext, action: &Action) -> Markup {
     }
 }
 
-fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview, Error>) -> Markup {
+fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview, Error>) -> Html {
     let Preview { plan, forecast } = match preview {
         Ok(preview) => preview,
         Err(error) => return html! { div.body { p.soft { (html::error_text(error)) } } },

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cluster_client::{Error, Exit};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::sync::OnceCell;
 
 use super::{Action, ActionKind, ActionResponse, sheet};
@@ -103,7 +103,7 @@ pub(crate) async fn submit(context: PageContext, form: Url) -> Url {
 }
 
 /// Renders the outcome of the form whose token is the parameter `sent`.
-pub(crate) fn outcome_message(context: &PageContext) -> Markup {
+pub(crate) fn outcome_message(context: &PageContext) -> Html {
     let submissions = context.cluster.actions.submissions();
     let mut sent =
         submissions.iter().rev().filter(|submission| submission.token == context.url.get("sent"));

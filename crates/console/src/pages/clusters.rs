@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::overview;
 use crate::context::PageContext;
@@ -14,7 +14,7 @@ use crate::{Site, layout};
 /// A cluster that has not responded within this time is listed as connecting, so that it does not delay the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(150);
 
-pub async fn render(site: &Site) -> Markup {
+pub async fn render(site: &Site) -> Html {
     let contexts = site.clusters.iter().map(|cluster| async move {
         let snapshot = cluster.monitor.get().snapshot(RESPONSE_TIMEOUT).await;
         PageContext::new(cluster.clone(), cluster.url(), snapshot, site.time_zone.clone())
@@ -29,7 +29,7 @@ pub async fn render(site: &Site) -> Markup {
     }
 }
 
-fn render_cluster(context: &PageContext) -> Markup {
+fn render_cluster(context: &PageContext) -> Html {
     let connection = layout::connection_status(context);
     let (tone, note, text) = match (&context.snapshot.connection, context.troubles.first()) {
         (Connection::Failed(error), _) => {

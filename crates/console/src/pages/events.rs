@@ -2,7 +2,7 @@
 
 use cluster_model::event::EventKind;
 use cluster_pb::control::v1::ClusterEvent;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::context::PageContext;
@@ -28,7 +28,7 @@ pub fn render(context: &PageContext) -> Page {
 }
 
 /// Renders the events that the query selects. A `service` that is not empty narrows them further.
-pub fn render_card(context: &PageContext, service: &str) -> Markup {
+pub fn render_card(context: &PageContext, service: &str) -> Html {
     if let Some(error) = &context.snapshot.events_error {
         return html::failed_region("the events", error);
     }
@@ -69,7 +69,7 @@ pub fn render_card(context: &PageContext, service: &str) -> Markup {
 pub fn render_list<'a>(
     context: &PageContext,
     events: impl Iterator<Item = &'a ClusterEvent>,
-) -> Markup {
+) -> Html {
     let mut events = events.peekable();
     html! {
         @if events.peek().is_none() { div.body { p.soft { @match &context.snapshot.events_error { Some(error) => (html::error_text(error)), None if !context.snapshot.has_read_events => "Loading…", None => "Nothing has happened in the last day.", } } } }

@@ -3,7 +3,7 @@
 use cluster_copy::{DirectoryEntry, EntryKind, LISTED_ENTRIES_MAX};
 use cluster_pb::types::v1::Service;
 use cluster_pb::types::v1::mount::Kind;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::context::PageContext;
@@ -18,7 +18,7 @@ const ROWS_PER_PAGE: usize = 50;
 const MAX_MOUNTS: usize = 6;
 
 /// Renders the buttons for the shell and the files of a task, or of a service's first task, if the user may use them.
-pub fn access_buttons(context: &PageContext, service: &Service, target: &str) -> Markup {
+pub fn access_buttons(context: &PageContext, service: &Service, target: &str) -> Html {
     let options = service.container().and_then(|container| container.options.as_ref());
     let is_sandboxed =
         options.is_some_and(|options| cluster_model::runtime::is_sandbox(&options.runtime));
@@ -89,7 +89,7 @@ fn render_entries(
     target: &str,
     path: &str,
     mut entries: Vec<DirectoryEntry>,
-) -> Markup {
+) -> Html {
     // The first entry is the directory itself.
     entries.remove(0);
     let (is_empty, is_cut) = (entries.is_empty(), entries.len() >= LISTED_ENTRIES_MAX);
@@ -121,7 +121,7 @@ fn render_entry(
     context: &PageContext,
     entry: &DirectoryEntry,
     address: impl Fn(&str) -> Url,
-) -> Markup {
+) -> Html {
     // A name that is not UTF-8 cannot be requested again. The archive of its directory has the file.
     let kind = if entry.name.contains(char::REPLACEMENT_CHARACTER) {
         EntryKind::Other

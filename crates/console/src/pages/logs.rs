@@ -1,6 +1,6 @@
 //! The logs of a task, a service, a stack or a host. The page has the last lines, and `log_stream` continues them.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::context::PageContext;
@@ -27,7 +27,7 @@ pub async fn render(context: &PageContext) -> Page {
     )
 }
 
-pub async fn render_card(context: &PageContext) -> Markup {
+pub async fn render_card(context: &PageContext) -> Html {
     let Some(selection) = LogSelection::from_url(&context.url) else { return html! {} };
     let mut request = selection.to_request(context.now_ms);
     request.tail = Some(MAX_INITIAL_LINES as u64);
@@ -39,11 +39,11 @@ pub async fn render_card(context: &PageContext) -> Markup {
         .flatten()
         .rev()
         .map(|item| log_stream::render_item(item, &context.time_zone, true));
-    let fits = |line: &Markup| {
-        bytes += line.0.len();
+    let fits = |line: &Html| {
+        bytes += line.clone().into_string().len();
         bytes <= MAX_INITIAL_BYTES
     };
-    let lines: Vec<Markup> = newest_first.take_while(fits).collect();
+    let lines: Vec<Html> = newest_first.take_while(fits).collect();
     let download = context
         .url
         .query()

@@ -7,7 +7,7 @@ use cluster_client::view::task_name;
 use cluster_pb::control::v1::ListTasksRequest;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::{Node, Task};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::PageContext;
 use crate::html::{self, Icon, Tone, percent};
@@ -21,7 +21,7 @@ const MAX_LISTED_TASKS: u32 = 1_000;
 const MAX_NODE_CELLS: usize = 300;
 const MAX_ZONES: usize = 50;
 
-pub async fn render(context: &PageContext) -> Markup {
+pub async fn render(context: &PageContext) -> Html {
     let workers = &context.objects.workers;
     let is_small = workers.len() <= MAX_NODES_WITH_TASKS
         && workers.iter().map(|node| node.tasks).sum::<u32>() <= MAX_NAMED_TASKS
@@ -60,7 +60,7 @@ pub fn zone(node: &Node) -> &str {
 }
 
 /// Renders the used and the reserved share of the nodes' CPU and memory.
-pub fn render_load(context: &PageContext, nodes: &[&Node]) -> Markup {
+pub fn render_load(context: &PageContext, nodes: &[&Node]) -> Html {
     let sum = |value: &dyn Fn(&Node) -> Option<[u64; 2]>| {
         nodes
             .iter()
@@ -89,7 +89,7 @@ pub fn render_load(context: &PageContext, nodes: &[&Node]) -> Markup {
 }
 
 /// Renders a task as a small link.
-pub fn render_task(context: &PageContext, task: &Task) -> Markup {
+pub fn render_task(context: &PageContext, task: &Task) -> Html {
     let status = status::of_task(context, task);
     let container =
         context.objects.service(&task.service_name).and_then(|service| service.container());
@@ -112,7 +112,7 @@ pub fn render_task(context: &PageContext, task: &Task) -> Markup {
     }
 }
 
-fn render_tasks(context: &PageContext, mut tasks: Vec<Task>) -> Markup {
+fn render_tasks(context: &PageContext, mut tasks: Vec<Task>) -> Html {
     tasks.retain(status::is_current);
     tasks.sort_by(|a, b| (&a.service_name, a.slot).cmp(&(&b.service_name, b.slot)));
     let on_node = |id: &str| {
@@ -137,7 +137,7 @@ fn render_tasks(context: &PageContext, mut tasks: Vec<Task>) -> Markup {
     }
 }
 
-fn render_cells(context: &PageContext) -> Markup {
+fn render_cells(context: &PageContext) -> Html {
     html! {
         div.cells {
             @for node in &context.objects.workers {
@@ -150,7 +150,7 @@ fn render_cells(context: &PageContext) -> Markup {
     }
 }
 
-fn render_zones(context: &PageContext) -> Markup {
+fn render_zones(context: &PageContext) -> Html {
     let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
     context.objects.workers.iter().for_each(|node| zones.entry(zone(node)).or_default().push(node));
     html! {

@@ -3,7 +3,7 @@
 use cluster_pb::control::v1::{GetNodeRequest, ListTasksRequest, ManagerStatus};
 use cluster_pb::types::v1::{Node, Task};
 use cluster_wire::states::{HasState as _, NodeAvailability, NodeState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, map, overview};
 use crate::actions::{self, Action, ActionKind};
@@ -71,7 +71,7 @@ pub fn render_list(context: &PageContext) -> Page {
 }
 
 /// The console cannot run these commands, because most of them need SSH.
-fn render_commands(rebalances: bool) -> Markup {
+fn render_commands(rebalances: bool) -> Html {
     html::card(
         "Commands for servers",
         html! {},
@@ -98,7 +98,7 @@ fn size(node: &Node) -> String {
     )
 }
 
-fn render_manager(manager: &ManagerStatus) -> Markup {
+fn render_manager(manager: &ManagerStatus) -> Html {
     let status = match (manager.heard, manager.busy) {
         (false, _) => Status::new(Tone::Bad, "Unreachable"),
         (true, true) => Status::new(Tone::Warn, "Overloaded"),
@@ -204,7 +204,7 @@ async fn drain_waits(context: &PageContext, node: &Node) -> Vec<String> {
     )
 }
 
-fn render_tasks(context: &PageContext, mut tasks: Vec<&Task>) -> Markup {
+fn render_tasks(context: &PageContext, mut tasks: Vec<&Task>) -> Html {
     tasks.sort_by_cached_key(|task| {
         (status::of_task(context, task).tone.min(Tone::Info), &task.service_name, task.slot)
     });

@@ -2,7 +2,7 @@
 
 use cluster_input::duration::format_rounded;
 use cluster_wire::states::{HasState as _, NodeState, RolloutKind, RolloutState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, events, map};
 use crate::actions::{self, Action, ActionKind};
@@ -49,7 +49,7 @@ pub async fn render(context: &PageContext) -> Page {
 }
 
 /// Begins with whether visitors are served, if the cluster has any site.
-fn render_title(context: &PageContext) -> Markup {
+fn render_title(context: &PageContext) -> Html {
     let (headline, summary) = (headline(context).1, summary(context));
     let Some(visitors) = visitors::status(context).filter(|_| context.has_leader()) else {
         return html::title(&headline, &summary);
@@ -122,7 +122,7 @@ pub fn machines_summary(context: &PageContext) -> String {
     )
 }
 
-pub fn render_trouble(context: &PageContext, trouble: &Trouble) -> Markup {
+pub fn render_trouble(context: &PageContext, trouble: &Trouble) -> Html {
     let service =
         context.objects.service(&trouble.object).filter(|_| trouble.section == Section::Services);
     let link = match trouble.section {
@@ -169,7 +169,7 @@ pub fn render_trouble(context: &PageContext, trouble: &Trouble) -> Markup {
 }
 
 /// Renders the first troubles that `is_relevant` selects, for the page of their object.
-pub fn render_troubles(context: &PageContext, is_relevant: impl Fn(&Trouble) -> bool) -> Markup {
+pub fn render_troubles(context: &PageContext, is_relevant: impl Fn(&Trouble) -> bool) -> Html {
     let troubles: Vec<&Trouble> =
         context.troubles.iter().filter(|trouble| is_relevant(trouble)).take(5).collect();
     html! { @if !troubles.is_empty() { ul.card.troubles { @for trouble in troubles { (render_trouble(context, trouble)) } } } }

@@ -3,7 +3,7 @@
 use cluster_client::describe::settings::is_sensitive;
 use cluster_model::proposal::ProposalStatus;
 use cluster_pb::control::v1::{GetProposalRequest, GetProposalResponse, Proposal};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use super::service::settings::sensitive_value;
@@ -75,7 +75,7 @@ pub async fn render_proposal(context: &PageContext, number: &str) -> Page {
     Page::new(&title, content)
 }
 
-fn render_details(context: &PageContext, title: &str, response: &GetProposalResponse) -> Markup {
+fn render_details(context: &PageContext, title: &str, response: &GetProposalResponse) -> Html {
     let proposal = response.proposal.clone().unwrap_or_default();
     let button = |label, kind, is_primary| {
         actions::button(

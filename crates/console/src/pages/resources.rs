@@ -7,7 +7,7 @@ use cluster_client::describe::short_image_name;
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::FileKind;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::context::PageContext;
@@ -21,7 +21,7 @@ const SHORT_DIGEST_BYTES: usize = "sha256:".len() + 12;
 struct List {
     headings: [&'static str; 3],
     /// Each row has its name and the cells that follow.
-    rows: Vec<(String, [Markup; 2])>,
+    rows: Vec<(String, [Html; 2])>,
     /// A problem that makes the list incomplete.
     warning: Option<String>,
 }
@@ -84,7 +84,7 @@ pub async fn render(context: &PageContext, kind: &str) -> Page {
     Page::new(&title, content)
 }
 
-fn render_list(context: &PageContext, list: &List) -> Markup {
+fn render_list(context: &PageContext, list: &List) -> Html {
     let rows = Vec::from_iter(
         list.rows.iter().filter(|(name, _)| html::matches_search(&context.url, &[name])),
     );

@@ -1,7 +1,7 @@
 //! The list of routes, with their certificates and problems.
 
 use cluster_pb::control::v1::{DnsStatus, GetIngressSettingsRequest, RouteStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, overview};
 use crate::actions::{self, Action, ActionKind};
@@ -49,7 +49,7 @@ pub async fn render(context: &PageContext) -> Page {
     Page::new("Routes", content)
 }
 
-fn render_dns(dns: &DnsStatus) -> Markup {
+fn render_dns(dns: &DnsStatus) -> Html {
     let list = |items: &[String], empty: &str| {
         if items.is_empty() { empty.to_owned() } else { items.join(", ") }
     };
@@ -86,7 +86,7 @@ fn status(route: &RouteStatus) -> Status {
 }
 
 /// Renders the route's address. This is the only text from the cluster that becomes a link to another site.
-pub fn render_address(status: &RouteStatus) -> Markup {
+pub fn render_address(status: &RouteStatus) -> Html {
     let path = status.route.as_ref().map_or("", |route| route.path.trim_end_matches('/'));
     let address = format!("{}{path}", host(status));
     let is_host_name = host(status).chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
@@ -99,7 +99,7 @@ pub fn render_address(status: &RouteStatus) -> Markup {
     }
 }
 
-fn render_row(context: &PageContext, route: &RouteStatus) -> Markup {
+fn render_row(context: &PageContext, route: &RouteStatus) -> Html {
     let certificate = html! {
         @match &route.certificate {
             Some(certificate) => {

@@ -10,7 +10,7 @@ use cluster_pb::control::v1::GetHistoryResponse;
 use cluster_pb::types::v1::Service;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_wire::states::{HasState, JobOutcome, RolloutKind, RolloutState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, events, files, logs, overview, routes, services};
 use crate::actions::{self, Action, ActionKind};
@@ -50,7 +50,7 @@ pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
     Page::new(name, content)
 }
 
-fn render_title(context: &PageContext, service: &Service, shows_state: bool) -> Markup {
+fn render_title(context: &PageContext, service: &Service, shows_state: bool) -> Html {
     let (name, stack) = (service.name(), service.stack());
     let path = html! {
         a href=(context.link(&["services"])) { "Services" }
@@ -90,7 +90,7 @@ fn render_title(context: &PageContext, service: &Service, shows_state: bool) -> 
     )
 }
 
-async fn render_now(context: &PageContext, service: &Service) -> Markup {
+async fn render_now(context: &PageContext, service: &Service) -> Html {
     let name = service.name();
     let rollback = async {
         match revision_to_return_to(context, service) {
@@ -121,7 +121,7 @@ async fn render_now(context: &PageContext, service: &Service) -> Markup {
     let ((explanation, cause), rollback, history) =
         futures::join!(explained, rollback, graph::fetch(context, name, ""));
     html! {
-        @if rollback.0.is_empty() || cause.0.is_empty() { (cause) (rollback) } @else { div.split { (cause) (rollback) } }
+        @if html::is_empty(&rollback) || html::is_empty(&cause) { (cause) (rollback) } @else { div.split { (cause) (rollback) } }
         (services::render_queue(context, context.objects.queued_changes.iter().filter(|change| change.service == name)))
         (overview::render_troubles(context, |trouble| trouble.section == Section::Services && trouble.service.is_none() && trouble.object == name))
         @match &explanation {

@@ -6,7 +6,7 @@ use cluster_client::describe::short_image_name;
 use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::context::PageContext;
@@ -71,7 +71,7 @@ pub fn render(context: &PageContext) -> Page {
     Page::new("Services", content)
 }
 
-fn render_stack_row(context: &PageContext, stack: &str) -> Markup {
+fn render_stack_row(context: &PageContext, stack: &str) -> Html {
     html! {
         tr.group { th colspan="4" scope="colgroup" {
             @if stack.is_empty() { "Without a stack" } @else { a.stack href=(context.link(&["stacks", stack])) { (stack) } a href=(context.link(&["logs"]).with("stack", stack)) { "Logs" } }
@@ -80,7 +80,7 @@ fn render_stack_row(context: &PageContext, stack: &str) -> Markup {
     }
 }
 
-pub fn render_row(context: &PageContext, service: &Service, status: &Status) -> Markup {
+pub fn render_row(context: &PageContext, service: &Service, status: &Status) -> Html {
     let usage = context.snapshot.usage.get(&service.id).map(|used| {
         format!(
             "{} cores · {}",
@@ -105,8 +105,8 @@ pub fn render_row(context: &PageContext, service: &Service, status: &Status) -> 
 pub fn render_queue<'a>(
     context: &PageContext,
     changes: impl Iterator<Item = &'a QueuedChange>,
-) -> Markup {
-    let rows: Vec<Markup> = changes
+) -> Html {
+    let rows: Vec<Html> = changes
         .take(MAX_QUEUED_CHANGES)
         .map(|change| {
             let subject = format!(

@@ -6,7 +6,7 @@ mod source;
 use cluster_client::describe::stack::{describe_commit, describe_deployer, describe_isolation};
 use cluster_model::runtime::USERNS_AUTO;
 use cluster_pb::control::v1::{GetStackRequest, GetStackResponse};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, overview, services};
 use crate::actions::{self, Action, ActionKind};
@@ -97,7 +97,7 @@ pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
     Page::new(name, content)
 }
 
-fn render_drift(context: &PageContext, record: &GetStackResponse) -> Markup {
+fn render_drift(context: &PageContext, record: &GetStackResponse) -> Html {
     let text = html! {
         @for drift in record.drift.iter().take(MAX_DRIFTED_SERVICES) {
             @if drift.removed { (drift.service) } @else { a href=(context.link(&["services", &drift.service, "settings"])) { (drift.service) } }
@@ -114,7 +114,7 @@ fn render_deploys(
     name: &str,
     record: &GetStackResponse,
     may_read: bool,
-) -> Markup {
+) -> Html {
     if record.deploys.is_empty() {
         return html::empty_list(
             context,

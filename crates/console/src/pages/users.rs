@@ -2,7 +2,7 @@
 
 use cluster_model::user::SHARED_ADMIN_NAME;
 use cluster_pb::control::v1::{GetIngressSettingsRequest, ListUsersRequest, User};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Page;
 use crate::actions::{self, Action, ActionKind};
@@ -12,7 +12,7 @@ use crate::{format, html};
 /// Rows have several buttons, so fewer of them fit into the size of a page.
 const ROWS_PER_PAGE: usize = 50;
 
-pub fn tabs(context: &PageContext) -> Markup {
+pub fn tabs(context: &PageContext) -> Html {
     html::tabs(
         context,
         "Access",
@@ -61,7 +61,7 @@ pub async fn render(context: &PageContext) -> Page {
     Page::new("Users", content)
 }
 
-fn render_row(context: &PageContext, user: &User, can_invite: bool) -> Markup {
+fn render_row(context: &PageContext, user: &User, can_invite: bool) -> Html {
     let rights = user.rights.clone().unwrap_or_default();
     let rights = html! {
         (format::capitalize(&rights.role)) @if !rights.stacks.is_empty() { " of " (format::names(&rights.stacks)) }

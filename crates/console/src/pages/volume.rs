@@ -5,7 +5,7 @@ use cluster_input::duration::format_exact;
 use cluster_pb::control::v1::{Backup, Volume, VolumePart};
 use cluster_wire::backups::is_dump;
 use cluster_wire::states::{CopyStatus, HasState as _, NodeAvailability, NodeState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::volumes;
 use super::{Page, overview};
@@ -56,7 +56,7 @@ pub fn render(context: &PageContext, name: &str) -> Page {
     Page::new(name, content)
 }
 
-fn render_part(context: &PageContext, volume: &Volume, part: &VolumePart) -> Markup {
+fn render_part(context: &PageContext, volume: &Volume, part: &VolumePart) -> Html {
     let name = part_name(volume, part);
     let button = |label, kind, value: &str| {
         actions::button(context, label, &Action::new(kind, &name, value), false)

@@ -7,7 +7,7 @@ use cluster_pb::control::v1::ListTasksRequest;
 use cluster_pb::types::v1::Service;
 use cluster_wire::states::{CopyStatus, HasState as _};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Page, overview};
 use crate::actions::{self, Action, ActionKind};
@@ -133,7 +133,7 @@ fn render_node_losses(
     context: &PageContext,
     bind_users: &BTreeMap<String, &Service>,
     has_all_binds: bool,
-) -> Markup {
+) -> Html {
     let mut losses: Vec<_> = losses_by_node(context).collect();
     losses.sort_by_key(|(_, loss)| loss.severity());
     let mut worst: BTreeMap<&str, Option<&PartLoss<'_>>> =
@@ -166,7 +166,7 @@ fn render_node_losses(
     }
 }
 
-pub fn render_table(context: &PageContext, parts: &[PartLoss<'_>]) -> Markup {
+pub fn render_table(context: &PageContext, parts: &[PartLoss<'_>]) -> Html {
     let rows = html! { @for loss in parts { (render_row(context, loss)) } };
     html::table(
         &["Part and service", "Used", "Primary and second copy", "Last backup", "Would lose", ""],
@@ -174,7 +174,7 @@ pub fn render_table(context: &PageContext, parts: &[PartLoss<'_>]) -> Markup {
     )
 }
 
-fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
+fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Html {
     let (volume, part, name) = (loss.volume, loss.part, part_name(loss.volume, loss.part));
     let used = context.snapshot.used_bytes.get(&name).copied();
     let size = volume.spec.as_ref().map_or(0, |spec| spec.size_bytes);
@@ -232,7 +232,7 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
 }
 
 /// Renders the ways to recover an unavailable part that the user may take.
-pub fn recovery_buttons(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
+pub fn recovery_buttons(context: &PageContext, loss: &PartLoss<'_>) -> Html {
     let (volume, part, name) = (loss.volume, loss.part, part_name(loss.volume, loss.part));
     let can_take_over =
         part.second.as_ref().is_some_and(|copy| !copy.takes_over && !copy.is(CopyStatus::Filling));
@@ -248,7 +248,7 @@ pub fn recovery_buttons(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
     }
 }
 
-fn render_state_backup(context: &PageContext) -> Markup {
+fn render_state_backup(context: &PageContext) -> Html {
     let data = &context.objects.data_settings;
     let target = data.settings.as_ref().map_or("", |settings| settings.backup_to.as_str());
     let (tone, heading, text) = match data.state_backup_at_ms {

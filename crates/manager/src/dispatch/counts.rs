@@ -158,7 +158,7 @@ fn affected_services(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng as _;
+    use rand::RngExt as _;
 
     use super::*;
     use crate::dispatch::random_cluster::RandomCluster;

@@ -16,7 +16,7 @@ use cluster_model::{
 };
 use cluster_planner::{IdGenerator, PlanScope};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 pub const NODES: u64 = 5;
 

@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn positional_layout_takes_new_variants_but_no_new_fields() {
-        let encode = |step: &Step| min_version_of(|| postcard::to_extend(step, Vec::new()));
+        let encode = |step: &Step| min_version_of(|| postcard::to_vec(step));
         assert_eq!(encode(&Step::Old(Grown { old: 7, new: 0 })).0.unwrap(), [0, 7]);
         encode(&Step::Old(Grown { old: 7, new: 1 })).0.unwrap_err();
         for step in [Step::New(Grown { old: 7, new: 1 }), Step::NewUnit] {

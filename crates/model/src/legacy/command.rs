@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use serde::de::Error as _;
 
 use super::{messages, node};
 use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
@@ -17,6 +18,7 @@ use crate::command::{
     StatusReport,
 };
 use crate::event::Event;
+use crate::format::PositionalDecodeError;
 use crate::format::embedded_json as json;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::certificates::CertificateChange;
@@ -126,12 +128,13 @@ unchanged! {
 }
 
 /// Decodes the bytes after the number of the set.
-pub(crate) fn decode(set: u8, bytes: &[u8]) -> postcard::Result<Envelope> {
+pub(crate) fn decode(set: u8, bytes: &[u8]) -> Result<Envelope, PositionalDecodeError> {
     let (user, at_ms, old) = match postcard::take_from_bytes(bytes)? {
         (OldCommand::By { user, at_ms }, rest) => (user, Some(at_ms), postcard::from_bytes(rest)?),
         (old, _) => (String::new(), None, old),
     };
-    let mut body = upgrade(old).ok_or(postcard::Error::DeserializeBadEnum)?;
+    let mut body =
+        upgrade(old).ok_or_else(|| PositionalDecodeError::custom("the command is not known"))?;
     match &mut body {
         Command::RecordStatus { reports } => {
             for (_, report) in reports {

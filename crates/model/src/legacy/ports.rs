@@ -96,7 +96,7 @@ mod tests {
     fn ports_round_trip_as_pairs() {
         let plain = Ports(vec![PortSpec::new(80, 8080), PortSpec::new(0, 7)]);
         let pairs: Vec<(u16, u16)> = vec![(80, 8080), (0, 7)];
-        assert_eq!(postcard::to_allocvec(&plain).unwrap(), postcard::to_allocvec(&pairs).unwrap());
+        assert_eq!(postcard::to_vec(&plain).unwrap(), postcard::to_vec(&pairs).unwrap());
         let mut all = plain.0;
         for protocol in [TransportProtocol::Tcp, TransportProtocol::Udp] {
             for source in
@@ -106,9 +106,9 @@ mod tests {
             }
         }
         let all = Ports(all);
-        let bytes = postcard::to_allocvec(&all).unwrap();
+        let bytes = postcard::to_vec(&all).unwrap();
         assert_eq!(postcard::from_bytes::<Ports>(&bytes).unwrap(), all);
         let newer: Vec<(u16, u16)> = vec![(8, 0), (80, 80)];
-        assert!(postcard::from_bytes::<Ports>(&postcard::to_allocvec(&newer).unwrap()).is_err());
+        assert!(postcard::from_bytes::<Ports>(&postcard::to_vec(&newer).unwrap()).is_err());
     }
 }

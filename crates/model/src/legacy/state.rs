@@ -165,7 +165,8 @@ fn unless_empty<T: Default + PartialEq>(group: T) -> Option<T> {
 /// Encodes a state in the oldest format that holds it, or returns `None` if 0.3.0 cannot read all of it.
 pub(crate) fn encode(state: &State) -> Option<Vec<u8>> {
     let (format, layout) = downgrade(state)?;
-    let (bytes, min_version) = since::min_version_of(|| postcard::to_extend(&layout, vec![format]));
+    let (bytes, min_version) =
+        since::min_version_of(|| crate::format::encode_positional(format, &layout));
     bytes.ok().filter(|_| min_version < ClusterVersion::V0_4)
 }
 

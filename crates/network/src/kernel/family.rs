@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use rtnetlink::IpVersion;
 use rtnetlink::packet_route::AddressFamily;
 
 use super::netlink::Ipv4Cidr;
@@ -90,12 +89,5 @@ impl IpFamily {
             IpFamily::Ipv6(_) => <[u8; 16]>::try_from(octets).ok()?.into(),
         };
         self.extract_ipv4(ip)
-    }
-
-    pub fn ip_version(self) -> IpVersion {
-        match self {
-            IpFamily::Ipv4 => IpVersion::V4,
-            IpFamily::Ipv6(_) => IpVersion::V6,
-        }
     }
 }

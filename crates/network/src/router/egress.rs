@@ -49,7 +49,7 @@ impl RouteSnapshot {
 impl Router {
     pub async fn route_snapshot(&self) -> io::Result<RouteSnapshot> {
         let netlink = &self.0.router.netlink;
-        let (routes, links) = tokio::try_join!(netlink.table_routes(ROUTE_TABLE), netlink.links())?;
+        let (routes, links) = (netlink.table_routes(ROUTE_TABLE).await?, netlink.links().await?);
         let devices = links.into_iter().map(|link| (link.index, link.name)).collect();
         Ok(RouteSnapshot { routes, devices })
     }

@@ -11,8 +11,8 @@
 use cluster_model::spec::JobSchedule;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
-use jiff::tz::{TimeZone, TimeZoneDatabase};
-use jiff::{Timestamp, Zoned};
+use croner_jiff::tz::{TimeZone, TimeZoneDatabase};
+use croner_jiff::{Timestamp, Zoned};
 
 const MAX_SCHEDULE_BYTES: usize = 256;
 /// Maximum number of listed times of day that are evaluated separately.
@@ -208,6 +208,14 @@ mod tests {
         assert_eq!(days("0 3 1,2 * 1"), [1, 2, 5, 12, 19, 26], "either field may match");
         assert_eq!(days("0 3 * * 1"), [5, 12, 19, 26]);
         assert_eq!(days("0 3 5 * *"), [5]);
+    }
+
+    /// Releases have accepted and stored these schedules, which a stricter parser would refuse.
+    #[test]
+    fn schedules_with_typing_errors_keep_their_meaning() {
+        assert_eq!(days("0 3 1,,2, * *"), [1, 2]);
+        assert_eq!(days("0 3 * * jan"), days("0 3 * * 1"));
+        assert_eq!(days("0 3 * * 1,L"), days("0 3 * * 1"));
     }
 
     #[test]

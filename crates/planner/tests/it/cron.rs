@@ -24,7 +24,7 @@ fn schedule(cron: &str, time_zone: &str) -> JobSchedule {
 }
 
 fn parse_timestamp_ms(text: &str) -> u64 {
-    let time: jiff::Timestamp = text.parse().expect("a time");
+    let time: croner_jiff::Timestamp = text.parse().expect("a time");
     u64::try_from(time.as_millisecond()).expect("after 1970")
 }
 
@@ -35,7 +35,7 @@ fn next_times(cron: &str, time_zone: &str, from: &str, count: usize) -> Vec<Stri
     for _ in 0..count {
         after_ms = cron::next_after(&schedule, after_ms).expect("has a next time");
         let at_ms = i64::try_from(after_ms).expect("fits");
-        times.push(jiff::Timestamp::from_millisecond(at_ms).expect("a time").to_string());
+        times.push(croner_jiff::Timestamp::from_millisecond(at_ms).expect("a time").to_string());
     }
     times
 }

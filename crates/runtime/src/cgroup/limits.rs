@@ -76,8 +76,8 @@ impl Cgroup {
         write_file(second, &text)
     }
 
-    /// Disables swap on cgroup v2, which has a separate swap limit. This is done here because neither OCI backend
-    /// (libcontainer or runc) writes a swap limit of 0.
+    /// Disables swap on cgroup v2, which has a separate swap limit. This is done here because runc does not write
+    /// a swap limit of 0, and ingress has no OCI backend.
     pub fn disable_swap_v2(&self) -> io::Result<()> {
         if !self.hierarchies.is_unified() {
             return Ok(());

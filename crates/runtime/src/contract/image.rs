@@ -434,7 +434,14 @@ async fn unrunnable_executable_error_names_the_cause(bench: Arc<dyn RuntimeFixtu
         });
         let created = bench.runtime().create(&spec).await;
         match created {
-            Err(error) => assert!(error.to_string().contains(expected), "{error}"),
+            Err(error) => {
+                let message = error.to_string();
+                assert!(message.contains(expected), "{message}");
+                assert!(
+                    !message.contains("failed to create container"),
+                    "libcontainer's prefix remains: {message}"
+                );
+            }
             // runc detects the problem only at start, and reports the kernel's error.
             Ok(_) => {
                 bench.runtime().start(&spec.id).await.ok();

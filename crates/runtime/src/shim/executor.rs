@@ -95,9 +95,9 @@ impl ConfiningExecutor {
     /// Stops later host mounts from propagating into the container: a disk mounted below a bind source would otherwise
     /// appear in the container, writable. Also moves a custom `/dev` mount from its staging path into place.
     ///
-    /// This is done here because libcontainer ignores the propagation options of individual mounts. It can only make
-    /// all mounts private before it mounts anything, and that would keep alive mounts that the host unmounts in the
-    /// meantime.
+    /// This is done here because the root and the mounts of CDI files have no propagation option. libcontainer can only
+    /// make all mounts private before it mounts anything, and that would keep alive mounts that the host unmounts in
+    /// the meantime.
     fn make_mounts_private(&self) -> Result<(), ShimError> {
         if self.role != ProcessRole::Init {
             return Ok(());
@@ -179,9 +179,6 @@ impl Executor for ConfiningExecutor {
 
     /// Confines the process and checks its command. Runs once, as the container's user and inside its root, before the
     /// container is reported as created.
-    ///
-    /// This replaces libcontainer's own check, which tests only the permission bits for "other" and therefore rejects
-    /// programs that only root may execute.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let terminal_ready = configure_terminal(spec).context("set up the terminal");
         let mounts_ready = terminal_ready.and_then(|()| self.make_mounts_private());

@@ -38,8 +38,8 @@ const ALLOWED_PROC_TARGETS: [&str; 10] = [
 const PROC_MOUNT_ERROR: &str =
     "only the kernel's own files can be in /proc; no image with a VOLUME there runs";
 
-/// Temporary mount point for a mount in the spec whose target is `/dev`. libcontainer creates device nodes in whatever
-/// is mounted at `/dev`, which would fail if that is the host's `/dev`. The mount is therefore moved to `/dev` only
+/// Temporary mount point for a mount in the spec whose target is `/dev`. libcontainer creates device nodes and our
+/// default mounts below `/dev`, which must not change the user's mount. The mount is therefore moved to `/dev` only
 /// after the setup.
 pub const DEV_STAGING_PATH: &str = "/dev/.given";
 

@@ -140,8 +140,11 @@ impl ExecLauncher<'_> {
             .context("enter the user namespace")?;
         match console {
             // This call also closes the socket.
-            Some(console) => tty::setup_console(&*create_syscall(), console.into_raw_fd(), false)
-                .context("create a terminal"),
+            Some(console) => {
+                tty::setup_console(&*create_syscall(), Some(console.into_raw_fd()), false, None)
+                    .map(drop)
+                    .context("create a terminal")
+            }
             None => redirect_stdio(&streams.stdio).context("redirect the standard streams"),
         }
     }

@@ -9,7 +9,7 @@ use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 
-use super::error::ShimError;
+use super::error::{ErrorContext as _, ShimError};
 use crate::shim::executor::{ConfiningExecutor, ProcessConfinement, ProcessRole};
 use crate::shim::files::ContainerDir;
 use crate::shim::terminal::ConsoleSocket;
@@ -41,8 +41,11 @@ pub fn create(
     confinement: ProcessConfinement,
     console: Option<&ConsoleSocket>,
 ) -> Result<u32, ShimError> {
+    // The init process inherits this flag, so other processes of the container cannot read its memory or its open
+    // files. libcontainer sets the flag only if the container joins a namespace, which it does not on the host network.
+    nix::sys::prctl::set_dumpable(false).context("make the process non-dumpable")?;
     let executor = ConfiningExecutor::new(confinement, ProcessRole::Init);
-    let container = builder(dir, oci_container_id, executor, stdio)?
+    let (container, _) = builder(dir, oci_container_id, executor, stdio)?
         .with_console_socket(console.map(ConsoleSocket::path))
         .as_init(dir.path())
         // By default libcontainer manages cgroups through systemd over D-Bus.
@@ -68,7 +71,7 @@ pub fn start(dir: &ContainerDir, oci_container_id: &str) -> Result<(), ShimError
 
 /// Returns the executor's error message without the prefix that libcontainer adds.
 fn strip_libcontainer_prefix(text: String) -> String {
-    match text.rsplit_once("error in executing process : ") {
+    match text.rsplit_once("exec process failed with error ") {
         Some((_, message)) => message.to_owned(),
         None => text,
     }

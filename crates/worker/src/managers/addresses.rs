@@ -4,7 +4,7 @@
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::managers::member::MemberRecord;

@@ -23,7 +23,7 @@ use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::dispatch::report_to_pb;
 use cluster_wire::endpoint_buckets::BucketDigests;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;

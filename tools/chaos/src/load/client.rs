@@ -14,7 +14,7 @@ use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tonic::transport::Channel;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_pb::types::v1 as types;
-use rand::Rng;
+use rand::RngExt;
 
 use super::client::{ChaosClient, VersionedObject};
 use super::{GLOBAL_SERVICE, SERVICE_PREFIX, WEB_SERVICE, counter};

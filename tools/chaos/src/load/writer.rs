@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use cluster_pb::types::v1 as types;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::client::{ChaosClient, VersionedObject};

@@ -7,7 +7,7 @@ use cluster_pb::control::v1::{ExplainResponse, LogsRequest, SlotExplanation};
 use cluster_pb::types::v1::task_conditions::{Failure, Reason};
 use cluster_pb::types::v1::{Service, Task};
 use cluster_wire::states::{HasState as _, ObservedState, RolloutKind, RolloutState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::revisions;
 use crate::context::PageContext;
@@ -107,7 +107,7 @@ pub async fn render(
     service: &Service,
     explanation: &ExplainResponse,
     trouble: &Trouble,
-) -> Markup {
+) -> Html {
     let update = last_update(context, service);
     let revision = update.map_or(service.revision, |(_, to)| to);
     let found = find_task(explanation, trouble, revision);
@@ -165,7 +165,7 @@ pub async fn render(
             }
             div.body {
                 @if let Some((slot, _)) = found { (render_obstacles(slot)) }
-                @if recoveries.iter().any(|buttons| !buttons.0.is_empty()) { div.buttons { @for buttons in recoveries { (buttons) } } }
+                @if recoveries.iter().any(|buttons| !html::is_empty(buttons)) { div.buttons { @for buttons in recoveries { (buttons) } } }
                 (lines)
                 (changes)
             }
@@ -174,7 +174,7 @@ pub async fn render(
 }
 
 /// Renders the reasons why no node takes the slot's task, and their remedies.
-pub fn render_obstacles(slot: &SlotExplanation) -> Markup {
+pub fn render_obstacles(slot: &SlotExplanation) -> Html {
     html! {
         @if !slot.obstacles.is_empty() || !slot.remedies.is_empty() {
             ul.forecast {
@@ -190,7 +190,7 @@ pub fn render_obstacles(slot: &SlotExplanation) -> Markup {
     }
 }
 
-pub async fn render_last_lines(context: &PageContext, task: &Task) -> Markup {
+pub async fn render_last_lines(context: &PageContext, task: &Task) -> Html {
     let request = LogsRequest {
         task: task.id.clone(),
         tail: Some(LAST_LINES as u64),

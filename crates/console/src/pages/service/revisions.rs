@@ -8,7 +8,7 @@ use cluster_client::describe::short_image_name;
 use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::control::v1::ListRevisionsRequest;
 use cluster_pb::types::v1::{Revision, Service};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
@@ -28,7 +28,7 @@ async fn list(context: &PageContext, service: &Service) -> Result<Vec<Revision>,
         .revisions)
 }
 
-pub async fn render(context: &PageContext, service: &Service) -> Markup {
+pub async fn render(context: &PageContext, service: &Service) -> Html {
     let revisions = match list(context, service).await {
         Ok(revisions) => revisions,
         Err(error) => return html::failed_region("the revisions", &error),
@@ -56,12 +56,7 @@ pub async fn render(context: &PageContext, service: &Service) -> Markup {
 }
 
 /// Renders the differences between two revisions, or nothing if one of them is no longer kept.
-pub async fn render_changes(
-    context: &PageContext,
-    service: &Service,
-    from: u32,
-    to: u32,
-) -> Markup {
+pub async fn render_changes(context: &PageContext, service: &Service, from: u32, to: u32) -> Html {
     let revisions = list(context, service).await.unwrap_or_default();
     let find = |number| revisions.iter().find(|revision| revision.number == number);
     html! {
@@ -81,7 +76,7 @@ fn short_field(field: &str) -> &str {
         .unwrap_or(field)
 }
 
-fn render_differences(context: &PageContext, from: &Revision, to: &Revision) -> Markup {
+fn render_differences(context: &PageContext, from: &Revision, to: &Revision) -> Html {
     let mut rows = table_rows(revision_differences(from, to).unwrap_or_default());
     if rows.iter().any(|[field, ..]| field == "container.image") {
         rows.retain(|[field, ..]| field != "container.options.image_digest");

@@ -9,7 +9,7 @@ use cluster_values::follow;
 use cluster_values::port::format_port;
 use cluster_values::route::route_name;
 use cluster_values::scaling::format_scaling;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
@@ -25,7 +25,7 @@ const MAX_OTHER_FIELDS: usize = 100;
 const SHOWN_ELSEWHERE: [&str; 6] =
     ["env.", "limits.", "image", "ports", "scaling.", "labels.com.docker.stack."];
 
-pub fn render(context: &PageContext, service: &Service) -> Markup {
+pub fn render(context: &PageContext, service: &Service) -> Html {
     html! {
         (render_variables(context, service))
         div.pair { (render_limits(context, service)) (render_domains(context, service)) }
@@ -34,11 +34,11 @@ pub fn render(context: &PageContext, service: &Service) -> Markup {
 }
 
 /// Renders a value that may be a password: concealed for users who may read it, and otherwise as its mask.
-pub fn sensitive_value(context: &PageContext, value: Markup) -> Markup {
+pub fn sensitive_value(context: &PageContext, value: Html) -> Html {
     if context.objects.caller.rights.sees_values() { html::concealed(value) } else { value }
 }
 
-fn render_variables(context: &PageContext, service: &Service) -> Markup {
+fn render_variables(context: &PageContext, service: &Service) -> Html {
     let pairs = service.container().into_iter().flat_map(|container| &container.env);
     let all = Vec::from_iter(pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))));
     let found =
@@ -69,7 +69,7 @@ fn render_variables(context: &PageContext, service: &Service) -> Markup {
     html::card("Variables", aside, content)
 }
 
-fn render_limits(context: &PageContext, service: &Service) -> Markup {
+fn render_limits(context: &PageContext, service: &Service) -> Html {
     let limits =
         service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.limits).unwrap_or_default();
     // The sheet gets exact values, so that it changes only the limit that the user edits.
@@ -98,7 +98,7 @@ fn render_limits(context: &PageContext, service: &Service) -> Markup {
     )
 }
 
-fn render_domains(context: &PageContext, service: &Service) -> Markup {
+fn render_domains(context: &PageContext, service: &Service) -> Html {
     let routes = service.routing.as_ref().map_or(&[][..], |routing| &routing.routes);
     let port =
         routes.iter().map(|route| route.port).find(|port| *port != 0).map(|port| port.to_string());
@@ -150,7 +150,7 @@ fn other_fields(service: &Service) -> Vec<(String, String)> {
     summaries.chain(settings_fields(&spec, &routing).into_iter().filter(is_listed)).collect()
 }
 
-fn render_other(context: &PageContext, service: &Service) -> Markup {
+fn render_other(context: &PageContext, service: &Service) -> Html {
     let (name, fields) = (service.name(), other_fields(service));
     let buttons = html! {
         div.buttons {

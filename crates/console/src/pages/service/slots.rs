@@ -5,7 +5,7 @@ use cluster_client::view::task_name;
 use cluster_input::duration::format_rounded;
 use cluster_pb::control::v1::{ExplainRequest, ExplainResponse, InUse};
 use cluster_pb::types::v1::{Service, Task};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cause;
 use crate::context::PageContext;
@@ -30,7 +30,7 @@ pub fn memory_limit(service: &Service) -> u64 {
         .map_or(0, |limits| limits.memory_bytes)
 }
 
-pub fn render(context: &PageContext, service: &Service, explanation: &ExplainResponse) -> Markup {
+pub fn render(context: &PageContext, service: &Service, explanation: &ExplainResponse) -> Html {
     let tasks = explanation.slots.iter().filter_map(|slot| slot.task.as_ref());
     // A slot that was scaled away still has its finished tasks.
     let is_shown = |task: &&Task| {
@@ -53,12 +53,7 @@ pub fn render(context: &PageContext, service: &Service, explanation: &ExplainRes
     }
 }
 
-fn render_slot(
-    context: &PageContext,
-    task: &Task,
-    status: &Status,
-    usage: Option<&InUse>,
-) -> Markup {
+fn render_slot(context: &PageContext, task: &Task, status: &Status, usage: Option<&InUse>) -> Html {
     let details = match task.not_before_ms.checked_sub(context.now_ms) {
         Some(wait_ms) if status::is_current(task) => {
             format!("Next try in {}", format::duration_rounded_up(wait_ms))

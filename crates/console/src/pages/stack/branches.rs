@@ -2,7 +2,7 @@
 
 use cluster_pb::control::v1::Branch;
 use cluster_pb::control::v1::branch::Data;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
@@ -10,7 +10,7 @@ use crate::{format, html};
 
 const MAX_LINKS: usize = 3;
 
-pub fn render(context: &PageContext, stack: &str) -> Markup {
+pub fn render(context: &PageContext, stack: &str) -> Html {
     let branches = context.objects.branches.iter();
     let branches =
         Vec::from_iter(branches.filter(|branch| branch.origin == stack || branch.stack == stack));
@@ -24,7 +24,7 @@ pub fn render(context: &PageContext, stack: &str) -> Markup {
     html::card(&title, html! {}, html::table(&["Branch", "Data", "Expires", ""], rows))
 }
 
-fn render_row(context: &PageContext, branch: &Branch) -> Markup {
+fn render_row(context: &PageContext, branch: &Branch) -> Html {
     let button =
         |label, kind| actions::button(context, label, &Action::new(kind, &branch.stack, ""), false);
     let data = html! {

@@ -6,7 +6,7 @@ use cluster_client::Error;
 use cluster_client::describe::stack::{describe_commit, describe_deployer};
 use cluster_pb::control::v1::stack_source::File;
 use cluster_pb::control::v1::{GetStackResponse, ReadStackSourceRequest};
-use maud::{Markup, html};
+use maud::{Html, html};
 use similar::{ChangeTag, TextDiff};
 
 use crate::context::PageContext;
@@ -25,7 +25,7 @@ async fn read_files(context: &PageContext, stack: &str, deploy: u32) -> Result<V
     Ok(response.deploy.and_then(|deploy| deploy.source).unwrap_or_default().files)
 }
 
-pub async fn render(context: &PageContext, stack: &str, record: &GetStackResponse) -> Markup {
+pub async fn render(context: &PageContext, stack: &str, record: &GetStackResponse) -> Html {
     let requested = context.url.get("deploy");
     let position = record
         .deploys
@@ -78,7 +78,7 @@ pub async fn render(context: &PageContext, stack: &str, record: &GetStackRespons
     }
 }
 
-fn render_changes(old_number: u32, old: &[File], new: &[File]) -> Markup {
+fn render_changes(old_number: u32, old: &[File], new: &[File]) -> Html {
     fn text_of<'a>(files: &'a [File], name: &str) -> &'a str {
         files.iter().find(|file| file.name == name).map_or("", |file| &file.text)
     }

@@ -10,7 +10,7 @@ use cluster_model::{NodeId, ServiceId, TaskId, endpoint};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::object;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use self::received::ReceivedEndpoints;
 use super::scope::SAMPLE_SIZE;

@@ -10,7 +10,7 @@ use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tonic::Status;
 use tonic::transport::Channel;
 

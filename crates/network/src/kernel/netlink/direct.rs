@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 
-use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
@@ -12,7 +11,7 @@ use rtnetlink::packet_route::neighbour::{
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 
-use super::{Ipv4Cidr, Netlink, RT_TABLE_MAIN, ignore_errno, into_io};
+use super::{Ipv4Cidr, Netlink, RT_TABLE_MAIN, collect_dump, ignore_errno};
 
 /// The properties of a network device that are needed to send frames through it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,8 +25,7 @@ pub struct NetworkInterface {
 
 impl Netlink {
     pub async fn interfaces(&self) -> io::Result<Vec<NetworkInterface>> {
-        let messages = self.handle.link().get().execute();
-        let messages: Vec<LinkMessage> = messages.try_collect().await.map_err(into_io)?;
+        let messages = collect_dump(|| self.handle.link().dump().execute()).await?;
         Ok(messages.iter().map(parse_interface).collect())
     }
 
@@ -51,7 +49,7 @@ impl Netlink {
         }
         for message in self.dump_permanent_neighbours(index).await? {
             if parse_neighbour(&message).is_some_and(|(ip, _)| addresses.contains(&ip)) {
-                let removed = self.handle.neighbours().del(message).execute().await;
+                let removed = self.handle.neighbour().del(message).execute().await;
                 ignore_errno(removed, libc::ENOENT)?;
             }
         }
@@ -59,10 +57,10 @@ impl Netlink {
     }
 
     async fn dump_permanent_neighbours(&self, index: u32) -> io::Result<Vec<NeighbourMessage>> {
-        let mut request = self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
-        request.message_mut().header.ifindex = index;
-        let messages = request.execute().try_collect::<Vec<NeighbourMessage>>().await;
-        let messages = messages.map_err(into_io)?;
+        let request = || {
+            self.handle.neighbour().dump().match_family(AddressFamily::Inet).match_ifindex(index)
+        };
+        let messages = collect_dump(|| request().execute()).await?;
         let is_permanent = |message: &NeighbourMessage| {
             message.header.ifindex == index && message.header.state == NeighbourState::Permanent
         };
@@ -72,12 +70,8 @@ impl Netlink {
     /// Returns all IPv4 routes of the main table. A route is paired with its output device if it is an on-link unicast
     /// route, and with `None` otherwise, for example if it uses a gateway.
     pub async fn on_link_routes(&self) -> io::Result<Vec<(Ipv4Cidr, Option<u32>)>> {
-        let mut filter = RouteMessage::default();
-        filter.header.address_family = AddressFamily::Inet;
-        let messages = self.handle.route().get(filter).execute();
-        let messages: Vec<RouteMessage> = messages.try_collect().await.map_err(into_io)?;
-        let messages = messages.iter().filter(|route| route.header.table == RT_TABLE_MAIN);
-        Ok(messages.map(parse_on_link_route).collect())
+        let routes = self.dump_routes(AddressFamily::Inet, RT_TABLE_MAIN).await?;
+        Ok(routes.iter().map(parse_on_link_route).collect())
     }
 }
 

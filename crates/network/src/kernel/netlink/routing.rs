@@ -8,8 +8,9 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{
-    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoVeth, LinkAttribute, LinkFlags,
+    AfSpecInet, AfSpecUnspec, InetDevConfRequest, InfoData, InfoVeth, LinkAttribute, LinkFlags,
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags};
 use rtnetlink::packet_route::route::{
@@ -17,9 +18,12 @@ use rtnetlink::packet_route::route::{
     RouteMetric, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::{LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, RouteMessageBuilder};
+use rtnetlink::{
+    LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, NeighbourMessageBuilder, RouteMessageBuilder,
+    RuleMessageBuilder,
+};
 
-use super::{Netlink, ignore_errno, into_io};
+use super::{Netlink, collect_dump, ignore_errno, into_io};
 use crate::kernel::family::IpFamily;
 
 /// An address and the length of its prefix.
@@ -91,7 +95,7 @@ impl Netlink {
             .mtu(veth.mtu)
             .build();
         let message = LinkVeth::new(veth.name, veth.peer_name)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
             .address(veth.mac.to_vec())
             .alias(veth.alias)
             .mtu(veth.mtu)
@@ -103,7 +107,7 @@ impl Netlink {
     /// running slightly later than its peer, and drops packets until then.
     pub async fn wait_for_carrier(&self, index: u32) -> io::Result<()> {
         for _ in 0..MAX_CARRIER_POLLS {
-            let mut messages = self.handle.link().get().match_index(index).execute();
+            let mut messages = self.handle.link().dump().match_ifindex(index).execute();
             let link = messages.try_next().await.map_err(into_io)?;
             if link.is_some_and(|link| link.header.flags.contains(LinkFlags::Running)) {
                 return Ok(());
@@ -168,11 +172,15 @@ impl Netlink {
         remote: IpAddr,
         port: u16,
     ) -> io::Result<()> {
-        let mut request = self.handle.neighbours().add_bridge(index, &mac).destination(remote);
-        let attributes = &mut request.message_mut().attributes;
-        attributes.push(NeighbourAttribute::Port(port));
-        attributes.push(NeighbourAttribute::Vni(SEND_ONLY_VNI));
-        request.flags(NeighbourFlags::Own).replace().execute().await.map_err(into_io)
+        let entry = NeighbourMessageBuilder::new()
+            .family(AddressFamily::Bridge)
+            .ifindex(index)
+            .link_layer_address(&mac)
+            .destination(remote)
+            .append_attribute(NeighbourAttribute::Port(port))
+            .append_attribute(NeighbourAttribute::Vni(SEND_ONLY_VNI))
+            .flags(NeighbourFlags::Own);
+        self.handle.neighbour().replace(entry.build()).execute().await.map_err(into_io)
     }
 
     /// Creates a kernel WireGuard device in `netns`. Its UDP socket stays in the namespace of this netlink socket.
@@ -188,23 +196,22 @@ impl Netlink {
         netns: BorrowedFd<'_>,
         name: &str,
     ) -> io::Result<()> {
-        let device = LinkUnspec::new_with_index(index).setns_by_fd(netns.as_raw_fd()).name(name);
+        let device = LinkUnspec::new_with_ifindex(index).setns_by_fd(netns.as_raw_fd()).name(name);
         self.handle.link().set(device.build()).execute().await.map_err(into_io)
     }
 
     pub async fn set_link_down(&self, index: u32) -> io::Result<()> {
-        let message = LinkUnspec::new_with_index(index).down().build();
+        let message = LinkUnspec::new_with_ifindex(index).down().build();
         self.handle.link().set(message).execute().await.map_err(into_io)
     }
 
     /// Allows packets from and to 127.0.0.0/8 on this device. Other devices, such as a VPN's device in a container, are
     /// unaffected.
     pub async fn enable_route_localnet(&self, index: u32) -> io::Result<()> {
-        let mut settings = InetDevConf::default();
-        settings.route_localnet = 1;
+        let settings = vec![InetDevConfRequest::RouteLocalnet(1)];
         let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
-        let message = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings]))
+        let message = LinkUnspec::new_with_ifindex(index)
+            .append_attribute(LinkAttribute::AfSpecUnspec(vec![settings]))
             .build();
         self.handle.link().set(message).execute().await.map_err(into_io)
     }
@@ -216,13 +223,15 @@ impl Netlink {
         ip: Ipv4Addr,
         mac: [u8; 6],
     ) -> io::Result<()> {
-        let request = self.handle.neighbours().add(index, self.family.to_kernel_ip(ip));
-        request.link_layer_address(&mac).replace().execute().await.map_err(into_io)
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(index)
+            .destination(self.family.to_kernel_ip(ip))
+            .link_layer_address(&mac);
+        self.handle.neighbour().replace(entry.build()).execute().await.map_err(into_io)
     }
 
     pub async fn remove_address(&self, index: u32, ip: Ipv4Addr, length: u8) -> io::Result<()> {
-        let mut messages = self.handle.address().get().set_link_index_filter(index).execute();
-        while let Some(message) = messages.try_next().await.map_err(into_io)? {
+        for message in self.dump_addresses(index).await? {
             if self.parse_address(&message) == Some((ip, length)) {
                 let removed = self.handle.address().del(message).execute().await;
                 return ignore_errno(removed, libc::EADDRNOTAVAIL);
@@ -232,12 +241,8 @@ impl Netlink {
     }
 
     pub async fn table_routes(&self, table: u8) -> io::Result<BTreeMap<Ipv4Cidr, NextHop>> {
-        let mut filter = RouteMessage::default();
-        filter.header.address_family = self.family.address_family();
-        let messages: Vec<RouteMessage> =
-            self.handle.route().get(filter).execute().try_collect().await.map_err(into_io)?;
-        let messages = messages.iter().filter(|route| route.header.table == table);
-        Ok(messages.filter_map(|route| parse_route(self.family, route)).collect())
+        let routes = self.dump_routes(self.family.address_family(), table).await?;
+        Ok(routes.iter().filter_map(|route| parse_route(self.family, route)).collect())
     }
 
     /// Adds a route, or replaces its next hop.
@@ -248,7 +253,7 @@ impl Netlink {
         hop: &NextHop,
     ) -> io::Result<()> {
         let message = route_message(self.family, table, destination, hop);
-        self.handle.route().add(message).replace().execute().await.map_err(into_io)
+        self.handle.route().replace(message).execute().await.map_err(into_io)
     }
 
     /// Sets a `local` default route, which delivers all packets that use this table to the namespace itself.
@@ -258,14 +263,14 @@ impl Netlink {
             .kind(RouteType::Local)
             .scope(RouteScope::Host)
             .output_interface(LOOPBACK_INDEX);
-        self.handle.route().add(message.build()).replace().execute().await.map_err(into_io)
+        self.handle.route().replace(message.build()).execute().await.map_err(into_io)
     }
 
     /// Sets a `blackhole` default route, which silently drops all packets that use this table.
     pub async fn set_blackhole_default_route(&self, table: u8) -> io::Result<()> {
         let message =
             route_to(self.family, table, (Ipv4Addr::UNSPECIFIED, 0)).kind(RouteType::BlackHole);
-        self.handle.route().add(message.build()).replace().execute().await.map_err(into_io)
+        self.handle.route().replace(message.build()).execute().await.map_err(into_io)
     }
 
     /// Removes a route. Succeeds if the route does not exist.
@@ -286,23 +291,23 @@ impl Netlink {
 
     /// Replaces all policy routing rules with `desired`. Rules of other programs are deleted too.
     pub async fn set_rules(&self, desired: &[RoutingRule]) -> io::Result<()> {
-        let messages = self.handle.rule().get(self.family.ip_version()).execute();
-        let messages: Vec<RuleMessage> = messages.try_collect().await.map_err(into_io)?;
+        let family = self.family.address_family();
+        let messages =
+            collect_dump(|| self.handle.rule().dump().match_family(family).execute()).await?;
         let parsed: Vec<Option<RoutingRule>> = messages.iter().map(parse_rule).collect();
         for missing in desired.iter().filter(|rule| !parsed.contains(&Some((*rule).clone()))) {
-            let mut request = self.handle.rule().add();
-            request.message_mut().header.family = self.family.address_family();
-            request = request
+            let mut rule = RuleMessageBuilder::<IpAddr>::new()
                 .priority(missing.priority)
                 .table_id(missing.table.into())
                 .action(RuleAction::ToTable);
+            rule.get_mut().header.family = family;
             if let Some(mark) = missing.mark {
-                request = request.fw_mark(mark);
+                rule = rule.fw_mark(mark);
             }
             if missing.is_local_origin_only {
-                request = request.input_interface(LOOPBACK);
+                rule = rule.input_interface(LOOPBACK);
             }
-            ignore_errno(request.execute().await, libc::EEXIST)?;
+            ignore_errno(self.handle.rule().add(rule.build()).execute().await, libc::EEXIST)?;
         }
         for (message, parsed) in messages.into_iter().zip(parsed) {
             if !parsed.is_some_and(|rule| desired.contains(&rule)) {
@@ -318,7 +323,7 @@ const LOOPBACK_INDEX: u32 = 1;
 
 fn route_to(family: IpFamily, table: u8, prefix: Ipv4Cidr) -> RouteMessageBuilder<IpAddr> {
     let (destination, length) = family.to_kernel_cidr(prefix);
-    let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(table.into());
+    let mut route = RouteMessageBuilder::<IpAddr>::new_static().table_id(table.into());
     let message = route.get_mut();
     message.header.address_family = family.address_family();
     message.header.destination_prefix_length = length;
@@ -356,7 +361,7 @@ fn route_message(
             let mut tunnel = vec![
                 RouteIp6Tunnel::Id(TUNNEL_VNI),
                 RouteIp6Tunnel::Destination(peer),
-                RouteIp6Tunnel::Hoplimit(TUNNEL_TTL),
+                RouteIp6Tunnel::HopLimit(TUNNEL_TTL),
             ];
             if let Some(IpAddr::V6(source_ip)) = hop.tunnel_source {
                 tunnel.push(RouteIp6Tunnel::Source(source_ip));
@@ -442,8 +447,8 @@ fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
         match attribute {
             RuleAttribute::Priority(priority) => rule.priority = *priority,
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-            RuleAttribute::Iifname(name) if name == LOOPBACK => rule.is_local_origin_only = true,
-            RuleAttribute::Iifname(_) | RuleAttribute::Oifname(_) => return None,
+            RuleAttribute::IifName(name) if name == LOOPBACK => rule.is_local_origin_only = true,
+            RuleAttribute::IifName(_) | RuleAttribute::OifName(_) => return None,
             _ => {}
         }
     }

@@ -5,8 +5,8 @@ use std::io;
 use std::str::FromStr;
 
 use curve25519_dalek::MontgomeryPoint;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 const KEY_LEN: usize = 32;
 
@@ -26,7 +26,7 @@ pub struct ParseKeyError;
 impl PrivateKey {
     pub fn generate() -> io::Result<Self> {
         let mut bytes = [0; KEY_LEN];
-        OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
+        SysRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
         Ok(Self::from_bytes(bytes))
     }
 

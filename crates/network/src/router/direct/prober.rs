@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::frame::{
     BROADCAST, MIN_PROBE_LEN, MacAddress, ProbeEndpoint, ProbeFrame, ProbeKind, ProbeProtocol,
@@ -210,7 +210,7 @@ impl PeerProber {
     }
 
     /// Expires overdue probes, and returns the frames to send now.
-    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl Rng) -> Vec<ProbeFrame> {
+    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl RngExt) -> Vec<ProbeFrame> {
         while let Some((_, ip)) =
             self.deadlines.first().filter(|(deadline, _)| *deadline <= now).copied()
         {
@@ -239,7 +239,7 @@ impl PeerProber {
         frames
     }
 
-    fn announcement(&self, rng: &mut impl Rng) -> ProbeFrame {
+    fn announcement(&self, rng: &mut impl RngExt) -> ProbeFrame {
         let port = rng.random_range(EPHEMERAL_PORTS);
         ProbeFrame {
             from: self.random_source(rng),
@@ -254,7 +254,7 @@ impl PeerProber {
         }
     }
 
-    fn probe_peer(&mut self, ip: Ipv4Addr, now: Instant, rng: &mut impl Rng) -> Vec<ProbeFrame> {
+    fn probe_peer(&mut self, ip: Ipv4Addr, now: Instant, rng: &mut impl RngExt) -> Vec<ProbeFrame> {
         let blocks = self.segment.peers.get(&ip).map_or(&[][..], Vec::as_slice);
         let address = random_address(blocks, rng).unwrap_or(Ipv4Addr::UNSPECIFIED);
         let full_length = u16::try_from(self.segment.mtu).unwrap_or(u16::MAX).max(MIN_PROBE_LEN);
@@ -284,7 +284,7 @@ impl PeerProber {
     }
 
     /// Returns a random source address and port that a local task could use.
-    fn random_source(&self, rng: &mut impl Rng) -> ProbeEndpoint {
+    fn random_source(&self, rng: &mut impl RngExt) -> ProbeEndpoint {
         let address = random_address(&self.segment.blocks, rng).unwrap_or(Ipv4Addr::UNSPECIFIED);
         let port = rng.random_range(EPHEMERAL_PORTS);
         ProbeEndpoint { mac: self.segment.nic_mac, address: SocketAddrV4::new(address, port) }
@@ -402,7 +402,7 @@ fn time_for_probes(probes: usize) -> Duration {
 
 /// Returns an address that a task could have. Only a node without such addresses uses its ingress address, a block of
 /// one address that workers of 0.3.0 do not know.
-fn random_address(blocks: &[Subnet], rng: &mut impl Rng) -> Option<Ipv4Addr> {
+fn random_address(blocks: &[Subnet], rng: &mut impl RngExt) -> Option<Ipv4Addr> {
     let task_blocks: Vec<&Subnet> =
         blocks.iter().filter(|block| block.address_count() > 1).collect();
     match task_blocks.get(rng.random_range(0..task_blocks.len().max(1))) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_network::Router;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::harness::{RouterCluster, serve_greeting, with_netns};
 use crate::netns::{on_test_host, run_in_netns, sh};
@@ -65,7 +65,7 @@ async fn random_step(cluster: &mut RouterCluster, step: usize, rng: &mut TestRng
             let candidates: Vec<Ipv4Addr> =
                 task_addresses(cluster).into_keys().filter(in_network).collect();
             let count = rng.random_range(0..=candidates.len());
-            let backends = candidates.choose_multiple(rng, count).copied().collect();
+            let backends = candidates.sample(rng, count).copied().collect();
             cluster.services.insert([10, network, 200, rng.random_range(1..4)].into(), backends);
             "a service changes"
         }

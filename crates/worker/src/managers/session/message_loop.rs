@@ -1,6 +1,5 @@
 //! The message loop of an open session: receives the manager's messages, and sends heartbeats, reports and replies.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use cluster_pb::dispatcher::v1 as pb;
@@ -8,7 +7,7 @@ use cluster_pb::dispatcher::v1::manager_message::Item as FromManager;
 use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_runtime::lease::BootInstant;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Streaming;
@@ -56,7 +55,7 @@ impl WorkerAgent {
         mut inbound: Streaming<pb::ManagerMessage>,
         outgoing: OutgoingQueue,
         mut handlers: RequestHandlers,
-    ) -> Result<Infallible, SessionEnd> {
+    ) -> Result<!, SessionEnd> {
         let (node, supervision) = (self.node.clone(), self.supervision.clone());
         let revision_images = self.revision_images.clone();
         let mut state = LoopState {
