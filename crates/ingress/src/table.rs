@@ -252,7 +252,8 @@ fn parse_header_rules(route: &Route, headers: &BTreeMap<String, String>) -> Vec<
     let parse = |(name, value): (&String, &String)| {
         // HTTP/2 forbids whitespace around a header value.
         let value = value.trim_ascii();
-        let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+        let header =
+            HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         let header = header.filter(|(name, _)| !crate::request::framing::is_framing(name));
         if header.is_none() {
             tracing::warn!(

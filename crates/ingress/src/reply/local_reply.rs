@@ -75,7 +75,8 @@ impl LocalReply {
         let scheme = if is_https { "https" } else { "http" };
         let mut location = format!("{scheme}://{}{path}", host::format_for_url(host));
         location.extend(query.into_iter().flat_map(|query| ["?", query]));
-        match HeaderValue::try_from(location) {
+        // A target may contain UTF-8, which `HeaderValue` accepts only as bytes.
+        match HeaderValue::try_from(location.into_bytes()) {
             Ok(location) => Self::new(StatusCode::PERMANENT_REDIRECT, None, "")
                 .with_header(header::LOCATION, location),
             Err(_) => Self::bad_request("The path is not valid."),

@@ -284,7 +284,7 @@ fn set_sticky_cookie(headers: &mut HeaderMap, admitted: &AdmittedRequest, task: 
     let path = &admitted.entry.route.path;
     let secure = if admitted.client_info.is_secure { "; Secure" } else { "" };
     let cookie = format!("{STICKY_COOKIE}{task:016x}; Path={path}; HttpOnly; SameSite=Lax{secure}");
-    if let Ok(cookie) = HeaderValue::try_from(cookie) {
+    if let Ok(cookie) = HeaderValue::try_from(cookie.into_bytes()) {
         headers.append(header::SET_COOKIE, cookie);
     }
 }

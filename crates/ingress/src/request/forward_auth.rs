@@ -201,7 +201,7 @@ fn request_headers(auth: &ForwardAuth, request: AuthRequest<'_>) -> Option<Heade
         ("x-forwarded-for", client_info.address.to_string()),
         ("x-real-ip", client_info.address.to_string()),
     ] {
-        fields.insert(name, HeaderValue::try_from(value).ok()?);
+        fields.insert(name, HeaderValue::try_from(value.into_bytes()).ok()?);
     }
     Some(fields)
 }

@@ -168,7 +168,7 @@ pub fn add_forwarding(
 
 /// Appends `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has already stripped.
 pub fn add_forwarded_prefix(headers: &mut HeaderMap, prefix: &str) {
-    if let Ok(prefix) = HeaderValue::try_from(prefix) {
+    if let Ok(prefix) = HeaderValue::from_bytes(prefix.as_bytes()) {
         headers.append(&FORWARDED_PREFIX, prefix);
         join_lines(headers, &FORWARDED_PREFIX, b"");
     }

@@ -243,8 +243,9 @@ impl TestProxy {
 fn spawn_echo_server(id: &str, task: ScriptedTask) {
     let id = id.to_owned();
     let respond = move |request: Request<Incoming>| {
-        let mut response =
-            Response::builder().header("task", &id).header("target", request.uri().to_string());
+        let mut response = Response::builder()
+            .header("task", &id)
+            .header("target", request.uri().to_string().into_bytes());
         for (name, value) in request.headers() {
             response = response.header(HeaderName::try_from(format!("got-{name}")).unwrap(), value);
         }

@@ -78,6 +78,15 @@ async fn the_service_sees_the_real_request_and_the_task_only_verified_headers() 
 }
 
 #[tokio::test]
+async fn the_service_sees_a_target_with_utf8() {
+    let mut proxy = TestProxy::new().await;
+    let sso = protect(&mut proxy).await;
+    let (asked, response) =
+        exchange(&proxy, &sso, "GET /é?q=ü HTTP/1.1\nHost: a.test\n\n", ACCEPTED).await;
+    assert_eq!((asked.header("x-forwarded-uri").as_str(), response.status()), ("/é?q=ü", 200));
+}
+
+#[tokio::test]
 async fn verified_headers_do_not_reach_another_service() {
     let mut proxy = TestProxy::new().await;
     let sso = protect(&mut proxy).await;

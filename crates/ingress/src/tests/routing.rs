@@ -216,7 +216,11 @@ async fn strip_also_applies_to_redirects() {
     let mut proxy = TestProxy::new().await;
     let moved = Route { strip: true, redirect: Some("b.test".into()), ..route("a.test/docs") };
     proxy.add_echo_service("web", [moved]).await;
-    for (path, location) in [("/docs", "http://b.test/"), ("/docs/x?y", "http://b.test/x?y")] {
+    for (path, location) in [
+        ("/docs", "http://b.test/"),
+        ("/docs/x?y", "http://b.test/x?y"),
+        ("/docs/é?ü", "http://b.test/é?ü"),
+    ] {
         assert_eq!(proxy.get("a.test", path).await.header("location"), location);
     }
 }

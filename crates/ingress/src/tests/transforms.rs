@@ -225,3 +225,11 @@ async fn secure_websocket_behind_traefik_is_not_redirected() {
         assert_eq!(proxy.round_trip(&request).await.status(), status, "{proto}");
     }
 }
+
+#[tokio::test]
+async fn header_rules_may_contain_utf8() {
+    let mut proxy = TestProxy::new().await;
+    let response_headers = [("owner".into(), "Zoë".into())].into();
+    proxy.add_echo_service("web", [Route { response_headers, ..route("a.test") }]).await;
+    assert_eq!(proxy.get("a.test", "/").await.header("owner"), "Zoë");
+}
