@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the build directory with the binaries under test, which is found relative to the test's own executable.
 pub fn bin_dir() -> PathBuf {
-    let test = std::env::current_exe().expect("the path of this test");
-    let deps = test.parent().expect("the `deps` directory");
-    let dir = deps.parent().expect("the profile's directory").to_owned();
+    let dir = cluster_test_programs::profile_dir();
     for program in ["cluster-manager", "cluster-worker", "cluster-shim", "clusterctl"] {
         let path = dir.join(program);
         assert!(

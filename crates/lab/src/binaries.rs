@@ -62,7 +62,7 @@ pub(crate) fn check_helper_and_tools(options: &LabOptions) -> Result<()> {
 
 /// Suggests `cargo build` if `dir` is a cargo output directory, and installing the package otherwise.
 fn install_hint(dir: &Path, package: &str) -> String {
-    if dir.join("deps").is_dir() && dir.join(".fingerprint").is_dir() {
+    if dir.join(".cargo-lock").is_file() {
         "build it with `cargo build --bins`".to_owned()
     } else {
         format!(
@@ -87,9 +87,7 @@ mod tests {
             check_binaries(&options).unwrap_err().to_string()
         };
         assert!(message().contains("the package cluster-manager"), "{}", message());
-        for subdir in ["deps", ".fingerprint"] {
-            std::fs::create_dir(dir.path().join(subdir)).unwrap();
-        }
+        std::fs::write(dir.path().join(".cargo-lock"), "").unwrap();
         assert!(message().contains("cargo build"), "{}", message());
     }
 }

@@ -21,6 +21,13 @@ fn directories() -> Vec<PathBuf> {
     unpacked.chain(env::split_paths(&path)).chain(["/usr/sbin".into(), "/sbin".into()]).collect()
 }
 
+/// Returns the directory of the running test's build profile, such as `target/debug`.
+pub fn profile_dir() -> PathBuf {
+    let test = env::current_exe().expect("the path of this test");
+    // Cargo puts a test into `build/PACKAGE/HASH/out` below that directory.
+    test.ancestors().nth(5).expect("the profile's directory").to_owned()
+}
+
 /// Returns a value of `PATH` for a program that starts other unpacked programs.
 pub fn search_path() -> OsString {
     env::join_paths(directories()).expect("the path of the target directory has no colon")

@@ -122,9 +122,7 @@ async fn rsyslog_gets_each_line_once_across_a_restart() {
 }
 
 fn otlp_python_path() -> PathBuf {
-    // Test binaries are in `debug/deps` under the target directory.
-    let test_binary = std::env::current_exe().unwrap();
-    test_binary.ancestors().nth(3).unwrap().join("tools/otlp/bin/python")
+    cluster_test_programs::profile_dir().with_file_name("tools/otlp/bin/python")
 }
 
 #[tokio::test]
