@@ -8,8 +8,9 @@ use cluster_model::alerts::mail::{self, SmtpServer};
 use cluster_model::alerts::{AlertPhase, MailSettings};
 use cluster_model::secrets::FileContent;
 use cluster_model::validate::ValidationError;
-use lettre::message::Mailbox;
-use lettre::message::header::{ContentType, HeaderName, HeaderValue, MIME_VERSION_1_0};
+use lettre::address::{AddressError, Envelope};
+use lettre::message::header::{self, ContentType, HeaderName, HeaderValue};
+use lettre::message::{Mailbox, Mailboxes};
 use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
 use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, TlsParameters};
@@ -47,10 +48,17 @@ pub struct MailClient {
     recipients: Vec<Address>,
 }
 
+/// Parses an address. Unlike the library, this accepts underscores in the domain, as earlier releases did.
+fn parse_address(text: &str) -> Result<Address, AddressError> {
+    let (user, domain) = text.rsplit_once('@').ok_or(AddressError::MissingParts)?;
+    Address::new(user, domain.replace('_', "x"))?;
+    Ok(Address::new_dangerous(user, domain))
+}
+
 pub fn check_email_address(field: &str, text: &str) -> Result<(), ValidationError> {
     let quoted = cluster_input::quote::excerpt(text);
     let problem = format!("`{quoted}` is not an address such as ops@example.com");
-    text.parse::<Address>().map(drop).map_err(|_| ValidationError { field: field.into(), problem })
+    parse_address(text).map(drop).map_err(|_| ValidationError { field: field.into(), problem })
 }
 
 impl MailClient {
@@ -74,13 +82,13 @@ impl MailClient {
             anyhow::Ok(Credentials::new(user.into(), password.into()))
         });
         let recipients =
-            recipients.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
+            recipients.iter().map(|address| parse_address(address)).collect::<Result<_, _>>()?;
         Ok(Self {
             server: (server.host.to_owned(), server.port),
             tls: tls.build()?,
             starttls: server.starttls,
             login: login.transpose()?,
-            from: settings.from.parse()?,
+            from: parse_address(&settings.from)?,
             recipients,
         })
     }
@@ -190,12 +198,12 @@ impl MailClient {
             "auto-generated".into(),
         );
         let mut message = Message::builder()
-            .from(Mailbox::new(None, self.from.clone()))
+            // The builder parses its address headers again, and refuses underscores. The real ones are set afterwards.
+            .from(Mailbox::new(None, Address::new_dangerous("unset", "example.com")))
+            .envelope(Envelope::new(Some(self.from.clone()), self.recipients.clone())?)
             .subject(render::subject(notification))
             .message_id(Some(id(&notification.id)))
             .raw_header(auto_submitted)
-            // The library adds this header only to multipart mail. Without it, mail clients need not decode the body.
-            .header(MIME_VERSION_1_0)
             .header(ContentType::TEXT_PLAIN);
         // These headers make mail clients group the messages of one alert into a thread.
         if let Some(alert_id) = &notification.alert_id {
@@ -204,10 +212,13 @@ impl MailClient {
                 message = message.in_reply_to(id(alert_id));
             }
         }
-        for recipient in &self.recipients {
-            message = message.to(Mailbox::new(None, recipient.clone()));
-        }
-        message.body(render::plain_text(notification))
+        let mut message = message.body(render::plain_text(notification))?;
+        let mailboxes = |addresses: &[Address]| {
+            addresses.iter().cloned().map(Mailbox::from).collect::<Mailboxes>()
+        };
+        message.headers_mut().set(header::From::from(mailboxes(std::slice::from_ref(&self.from))));
+        message.headers_mut().set(header::To::from(mailboxes(&self.recipients)));
+        Ok(message)
     }
 }
 
