@@ -1,7 +1,6 @@
 //! A fake manager that responds to every RPC with all response fields set, regardless of the request. This makes the
 //! `clusterctl` of any release print every field that it knows.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -71,10 +70,10 @@ impl tonic::server::NamedService for FakeControl {
 
 impl Service<http::Request<Body>> for FakeControl {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Self::Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Self::Response, !>;
 
-    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

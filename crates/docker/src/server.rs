@@ -1,6 +1,5 @@
 //! The HTTP server, which serves the requests of one connection.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,7 +85,7 @@ impl DockerEngine {
             let response =
                 handle_request(engine.clone(), caller.clone(), task_connection.clone(), request);
             async {
-                Ok::<_, Infallible>(with_docker_headers(
+                Ok::<_, !>(with_docker_headers(
                     response.await.unwrap_or_else(|error| reply::from_error(&error)),
                 ))
             }

@@ -3,7 +3,6 @@
 //! Keep-alive is disabled, so that no connection keeps using a certificate that has been replaced. The cost is one
 //! handshake for each scrape, which is small.
 
-use std::convert::Infallible;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +55,7 @@ pub(crate) async fn serve(
     let service = service_fn(move |request| {
         let (state, is_authenticated, (head, _)) =
             (state.clone(), is_authenticated.clone(), request.into_parts());
-        async move { Ok::<_, Infallible>(respond(&state, &head, &is_authenticated).await) }
+        async move { Ok::<_, !>(respond(&state, &head, &is_authenticated).await) }
     });
     let exchange = http1::Builder::new()
         .timer(TokioTimer::new())

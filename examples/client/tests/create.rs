@@ -1,6 +1,5 @@
 //! Runs the example against a fake manager that implements two RPCs, over real mutual TLS on a loopback port.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context as Wakes, Poll};
@@ -32,10 +31,10 @@ impl NamedService for FakeManager {
 
 impl tower::Service<http::Request<Body>> for FakeManager {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, !>> + Send>>;
 
-    fn poll_ready(&mut self, _: &mut Wakes<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Wakes<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

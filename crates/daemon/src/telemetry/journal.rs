@@ -135,9 +135,7 @@ impl Visit for JournalFields {
 
 /// Appends a field in the journal's native format. A multi-line value is length-prefixed.
 fn append_field(entry: &mut Vec<u8>, name: &str, value: &str) {
-    let mut ends = (0..=MAX_VALUE_BYTES.min(value.len())).rev();
-    let end = ends.find(|end| value.is_char_boundary(*end)).unwrap_or_default();
-    let value = &value[..end];
+    let value = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
     entry.extend_from_slice(name.as_bytes());
     if value.contains('\n') {
         entry.push(b'\n');

@@ -5,7 +5,6 @@ mod bad_peers;
 mod grpc;
 mod mesh;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -69,7 +68,7 @@ async fn start_bounded_server(identity: &TlsIdentity, max_handshakes: usize) -> 
             .header("addr", peer_info.addr.to_string())
             .body(Body::empty())
             .unwrap();
-        Ok::<_, Infallible>(response)
+        Ok::<_, !>(response)
     });
     let task = tokio::spawn(async move {
         Server::builder().serve_with_incoming(service, incoming).await.unwrap();

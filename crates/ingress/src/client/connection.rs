@@ -1,6 +1,5 @@
 //! Serves one client connection: the handshake, then HTTP/1 or HTTP/2, then a tunnel or the close.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
@@ -61,7 +60,7 @@ async fn serve_http1(
 ) -> Option<(Box<dyn ByteStream>, bytes::Bytes)> {
     let service = service_fn(|request| {
         let response = request::handle(client, request.map(RequestBody::Http1));
-        Box::pin(response.map(Ok::<_, Infallible>))
+        Box::pin(response.map(Ok::<_, !>))
     });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)

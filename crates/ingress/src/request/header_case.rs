@@ -3,7 +3,6 @@
 //! Preserving each client's original case instead would slow down all requests, and HTTP/2 header names are always
 //! lower case.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{LazyLock, OnceLock};
 
@@ -29,7 +28,7 @@ static CASE_MAP_EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
     let parsed = OnceLock::new();
     let service = service_fn(|request| {
         parsed.get_or_init(|| request.extensions().clone());
-        pending::<Result<Response<String>, Infallible>>()
+        pending::<Result<Response<String>, !>>()
     });
     let stream = TokioIo::new(tokio::io::join(SAMPLE_REQUEST, Vec::new()));
     let _ = http1::Builder::new()

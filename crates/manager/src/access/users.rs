@@ -3,7 +3,6 @@
 //! *Guarantees*: each manager enforces a revocation or a change of rights as soon as it has applied it. If the user loses
 //! any right, the user's open connections are closed at that time.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub struct UserAuthorizer {
 impl UserAuthorizer {
     /// Returns an authorizer backed by the Raft state, and a future that must run so that the connections of revoked
     /// users are closed.
-    pub fn from_raft(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
+    pub fn from_raft(raft: &RaftNode) -> (Self, impl Future<Output = !> + use<>) {
         let (version_sender, changed) = watch::channel(0);
         let reader = raft.clone();
         let find_rights = move |peer: &TlsPeer| {

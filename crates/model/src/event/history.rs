@@ -125,9 +125,7 @@ impl Event {
 
     pub(super) fn truncate_text(&mut self) {
         if let Some(text) = self.detail.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
-            let text_end = (0..=MAX_TEXT_BYTES)
-                .rfind(|text_end| text.is_char_boundary(*text_end))
-                .unwrap_or(0);
+            let text_end = text.floor_char_boundary(MAX_TEXT_BYTES);
             *text = format!("{}…", &text[..text_end]).into();
         }
     }

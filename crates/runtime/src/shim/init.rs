@@ -4,7 +4,6 @@
 //! The init runs in the container's first process, which is a fork of the shim and never calls `execve`. The image
 //! therefore needs no init binary.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 
 use nix::errno::Errno;
@@ -25,7 +24,7 @@ const EXIT_IDLE_TIMEOUT: i32 = 124;
 pub fn supervise(
     apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,
-) -> Result<Infallible, ShimError> {
+) -> Result<!, ShimError> {
     // Block signals before the fork, so that no SIGCHLD is missed.
     let all_signals = SigSet::all();
     all_signals.thread_block().context("block signals")?;
@@ -58,7 +57,7 @@ pub fn supervise(
 
 /// Runs as PID 1 of a container whose command is started later, by the exec of a client that attaches. Reaps zombies
 /// until this process receives a signal to stop or the idle timeout expires.
-pub fn wait_for_exec(apparmor_profile: Option<&str>) -> Result<Infallible, ShimError> {
+pub fn wait_for_exec(apparmor_profile: Option<&str>) -> Result<!, ShimError> {
     apparmor::change_profile(apparmor_profile);
     SigSet::all().thread_block().context("block signals")?;
     sys::close_all_except(&[libc::STDERR_FILENO]);

@@ -20,7 +20,7 @@ const MAX_KILL_ROUNDS: u32 = 1000;
 pub fn supervise(
     apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,
-) -> Result<std::convert::Infallible, ShimError> {
+) -> Result<!, ShimError> {
     // Block signals before the fork, so that no SIGCHLD is missed.
     SigSet::all().thread_block().context("block signals")?;
     nix::sys::prctl::set_child_subreaper(true).context("become a subreaper")?;

@@ -268,7 +268,7 @@ pub(super) async fn write_stdin(
     mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
     unread: &AtomicUsize,
     user: &UserSender,
-) -> std::convert::Infallible {
+) -> ! {
     if let Some(mut stdin) = stdin {
         while let Some(bytes) = queued.recv().await {
             // A command that has closed its standard input gets no more input, but keeps running.

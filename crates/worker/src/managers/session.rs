@@ -128,7 +128,7 @@ pub struct WorkerAgent {
 
 impl WorkerAgent {
     /// Keeps a session open, reconnecting as needed, until the node is removed from the cluster.
-    pub async fn run(mut self) -> Result<std::convert::Infallible, NodeRemovedError> {
+    pub async fn run(mut self) -> Result<!, NodeRemovedError> {
         let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut timeouts = AdaptiveTimeout::default();
         let mut failures = 0u32;

@@ -171,7 +171,7 @@ async fn send_input(
     credit: &Semaphore,
     requests: &mpsc::Sender<ExecRequest>,
     transferred_bytes: &AtomicU64,
-) -> std::convert::Infallible {
+) -> ! {
     let mut chunk = vec![0; MAX_CHUNK_BYTES];
     if let Some(mut input) = input {
         // The semaphore is never closed.
@@ -200,7 +200,7 @@ async fn send_input(
 fn forward_resizes(
     has_terminal: bool,
     requests: &mpsc::Sender<ExecRequest>,
-) -> Result<impl Future<Output = std::convert::Infallible> + use<>, Error> {
+) -> Result<impl Future<Output = !> + use<>, Error> {
     let mut resize_signal = signal(SignalKind::window_change()).map_err(signal_setup_error)?;
     let requests = requests.clone();
     Ok(async move {

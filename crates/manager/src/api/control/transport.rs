@@ -3,7 +3,6 @@
 //! The server that tonic generates compiles its whole request path once for each RPC, which was a quarter of this crate's
 //! code. Here all unary RPCs share one path, and only the handlers know the types of the messages.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -77,10 +76,10 @@ impl NamedService for ControlService {
 
 impl tower::Service<HttpRequest> for ControlService {
     type Response = HttpResponse;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<HttpResponse, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

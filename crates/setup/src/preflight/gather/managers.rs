@@ -109,7 +109,6 @@ fn estimate_skew(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::future::{Ready, ready};
     use std::task::{Context, Poll};
 
@@ -145,10 +144,10 @@ mod tests {
 
     impl Service<http::Request<Body>> for RejectingService {
         type Response = http::Response<Body>;
-        type Error = Infallible;
-        type Future = Ready<Result<Self::Response, Infallible>>;
+        type Error = !;
+        type Future = Ready<Result<Self::Response, !>>;
 
-        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
             Poll::Ready(Ok(()))
         }
 

@@ -1,6 +1,5 @@
 //! Checks that managers release their memory after a burst of tasks.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -62,7 +61,7 @@ impl BenchRun {
     }
 }
 
-async fn keep_writing(api: ApiClient) -> Result<Infallible> {
+async fn keep_writing(api: ApiClient) -> Result<!> {
     const NAME: &str = "others";
     api.create(&service_spec(NAME, 0)).await?;
     let mut write = 0_u64;
