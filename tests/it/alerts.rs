@@ -61,7 +61,7 @@ fn crash_loop_notifies_once_at_start_and_end() {
         ),
     );
     cluster.ctl_fails(1, &["mail server"], &split_args("secret rm login"));
-    run(&cluster, "alert create mail --mail ops@a.test --mail left@a.test --mail anna@b_c.test");
+    run(&cluster, "alert create mail --mail ops@a.test --mail left@a.test --mail anna@b_c+d.test");
     run(
         &cluster,
         &format!("alert create ops --webhook {} --ca {ca}", receivers.url("https", "ops")),
@@ -107,11 +107,11 @@ fn crash_loop_notifies_once_at_start_and_end() {
     assert!(as_text(&opened["text"]).ends_with(&suffix), "{opened}");
 
     let mail = receivers.wait_for("starttls", 1).remove(0);
-    assert_eq!(mail["recipients"], json!(["ops@a.test", "anna@b_c.test"]));
+    assert_eq!(mail["recipients"], json!(["ops@a.test", "anna@b_c+d.test"]));
     assert_eq!(as_text(&mail["text"]).replace("\r\n", "\n").trim_end(), opened["text"]);
     assert_eq!(mail["headers"]["Message-ID"], format!("<{}@a_b.test>", as_text(&opened["id"])));
     assert_eq!(mail["headers"]["From"], "c@a_b.test");
-    assert_eq!(mail["headers"]["To"], "ops@a.test, left@a.test, anna@b_c.test");
+    assert_eq!(mail["headers"]["To"], "ops@a.test, left@a.test, anna@b_c+d.test");
     assert_eq!(mail["headers"]["MIME-Version"], "1.0");
     assert!(as_text(&mail["headers"]["Subject"]).ends_with("exited with code 3"), "{mail}");
     assert!(!as_text(&receivers.wait_for("slack", 1)[0]["body"]["text"]).contains(LAST_LINE));

@@ -48,10 +48,11 @@ pub struct MailClient {
     recipients: Vec<Address>,
 }
 
-/// Parses an address. Unlike the library, this accepts underscores in the domain, as earlier releases did.
+/// Parses an address. Unlike the library, this accepts underscores and the other symbols of RFC 5322's `atext` in the
+/// domain, as earlier releases did.
 fn parse_address(text: &str) -> Result<Address, AddressError> {
     let (user, domain) = text.rsplit_once('@').ok_or(AddressError::MissingParts)?;
-    Address::new(user, domain.replace('_', "x"))?;
+    Address::new(user, domain.replace(|c| "!#$%&'*+/=?^_`{|}~".contains(c), "x"))?;
     Ok(Address::new_dangerous(user, domain))
 }
 
@@ -198,7 +199,7 @@ impl MailClient {
             "auto-generated".into(),
         );
         let mut message = Message::builder()
-            // The builder parses its address headers again, and refuses underscores. The real ones are set afterwards.
+            // The builder parses its address headers again, and refuses some domains. The real ones are set afterwards.
             .from(Mailbox::new(None, Address::new_dangerous("unset", "example.com")))
             .envelope(Envelope::new(Some(self.from.clone()), self.recipients.clone())?)
             .subject(render::subject(notification))
