@@ -111,9 +111,7 @@ impl SshSession {
         let output = self
             .output(action, &shell_command(script, &[])?, RemoteInput::Text(""), &|_| {})
             .await?;
-        // Cloud images refuse root with a message on standard output. That is not shown for other commands, where it may be secret.
-        let messages = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
-        self.check_status(action, &output, messages)
+        self.check_status(action, &output, login_messages(&output))
     }
 
     async fn run_command(
@@ -175,6 +173,11 @@ impl SshSession {
         let host = &self.host;
         let error = match output.status.code().unwrap_or(SSH_FAILED) {
             0 => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            // The command has printed something, so the login had worked.
+            SSH_FAILED if !output.stdout.is_empty() => {
+                Error::unreachable(format!("{host}: the SSH connection broke, so {action} did not finish"))
+                    .hint(RESUME_HINT)
+            }
             SSH_FAILED => Error::unreachable(format!("{host}: ssh failed")).hint(format!(
                 "`ssh {host} true` must work without a prompt: set up a key or an agent, and accept the host's key \
                  once; then run the same command again"
@@ -232,6 +235,13 @@ impl SshSession {
     }
 }
 
+/// Returns the output that explains a failed login. Cloud images refuse root with a message on standard output. That output is
+/// not shown for other commands, where it may be secret, or after a broken connection, where it is the script's own.
+fn login_messages(output: &Output) -> &[u8] {
+    let has_exited = output.status.code().is_some_and(|code| code != SSH_FAILED);
+    if output.stderr.is_empty() && has_exited { &output.stdout } else { &output.stderr }
+}
+
 /// Runs its arguments as root.
 const AS_ROOT_SCRIPT: &str = r#"[ "$(id -u)" = 0 ] && exec "$@"; exec sudo -n "$@""#;
 
@@ -241,4 +251,35 @@ fn shell_command(script: &str, args: &[String]) -> Result<String, Error> {
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
     shlex::try_join(["sh", "-c", &script, "sh"].into_iter().chain(args.iter().map(String::as_str)))
         .map_err(|error| Error::usage("an argument cannot be quoted").cause(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::ExitStatus;
+
+    use super::*;
+
+    #[test]
+    fn standard_output_explains_a_refused_login_but_not_a_broken_connection() {
+        for (exit_code, stderr, expected) in
+            [(142, "", "output"), (142, "error", "error"), (SSH_FAILED, "", "")]
+        {
+            let status = ExitStatus::from_raw(exit_code << 8);
+            let output = Output { status, stdout: "output".into(), stderr: stderr.into() };
+            assert_eq!(login_messages(&output), expected.as_bytes());
+        }
+    }
+
+    #[test]
+    fn connection_that_breaks_after_the_login_gets_no_hint_about_keys() {
+        let session = SshSession::new("ssh".as_ref(), "root@a");
+        for (stdout, blames_keys) in [("", true), ("root=yes", false)] {
+            let status = ExitStatus::from_raw(SSH_FAILED << 8);
+            let output = Output { status, stdout: stdout.into(), stderr: Vec::new() };
+            let error = session.check_status("inspecting the machine", &output, &[]).unwrap_err();
+            assert!(is_ssh_failure(&error));
+            assert_eq!(error.hint.unwrap().contains("set up a key"), blames_keys);
+        }
+    }
 }
