@@ -49,6 +49,14 @@ pub fn configure_sharing(
             shared.insert(volume.clone());
         }
         let Some((key, _)) = users.iter().find(|(_, replicas)| *replicas > 1) else { continue };
+        // Replicas that need several nodes cannot share a volume, so their author expects separate data.
+        let runs_apart = |member: &StackService| {
+            let max_per_node = member.spec.task.as_ref().map_or(0, |task| task.max_per_node);
+            member.key == *key && (1..member.spec.replicas).contains(&max_per_node)
+        };
+        if users.len() == 1 && members.iter().any(runs_apart) {
+            continue;
+        }
         let field = fields.get(key.as_str());
         let Some(field) = field.and_then(|field| field.get("volumes")) else { continue };
         let names: Vec<&str> = users.iter().map(|(key, _)| key.as_str()).collect();

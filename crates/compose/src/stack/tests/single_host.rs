@@ -189,6 +189,20 @@ volumes: {uploads: , cache: , logs: }
 }
 
 #[test]
+fn replicas_on_separate_nodes_get_no_advice_to_share_their_volume() {
+    let has_notice = |per_node: u32| {
+        let stack = stack(&format!(
+            "services:
+  nats: {{image: a, deploy: {{replicas: 3, placement: {{max_replicas_per_node: {per_node}}}}}, volumes: ['data:/data']}}
+volumes: {{data: }}
+"
+        ));
+        stack.unwrap().notices.iter().any(|notice| notice.message.contains("--per all"))
+    };
+    assert_eq!([1, 2, 3].map(has_notice), [false, false, true]);
+}
+
+#[test]
 fn global_service_volume_is_not_shared() {
     let stack = stack(
         "services:
