@@ -116,7 +116,8 @@ codes! {
     /// The user's role, stacks or allowances do not permit this. The message lists what is missing, and the command that
     /// grants it.
     NotPermitted = "E0210", PermissionDenied, false, "`clusterctl cluster info` shows your rights";
-    /// The managers have no leader, because no majority of them is connected.
+    /// The managers have no leader, because no majority of them is connected. A change of the managers also gets this
+    /// code while their leader cannot make it yet.
     NoLeader = "E0301", Unavailable, true, "the managers have no leader: more than half of them must run and reach each other";
     /// The managers did not confirm the change in time.
     UnknownOutcome = "E0302", DeadlineExceeded, false, "the change may or may not have happened; look before repeating it";
@@ -200,6 +201,12 @@ impl ApiError {
         }
     }
 
+    /// Creates the error for a change of the managers that their leader cannot make yet. It has the code
+    /// [`Code::NoLeader`], which callers retry, but not that code's hint.
+    pub fn managers_not_changed(message: impl Into<String>) -> Self {
+        Self::new(Code::NoLeader, message).with_subject(ErrorSubject::Kind("manager".into()))
+    }
+
     /// Returns the path of the request's field that the error refers to.
     pub fn field(&self) -> Option<&str> {
         match &self.subject {
@@ -237,6 +244,9 @@ impl ApiError {
         };
         match (self.code, list_command) {
             (Code::NotFound, Some((_, command))) => format!("`{command}` lists them").into(),
+            (Code::NoLeader, Some((_, command))) => {
+                format!("check the managers with `{command}`, and repeat the command").into()
+            }
             // The hint of `NotNow` is about services, and would mislead for volumes and secrets.
             (Code::NotNow, None) => "".into(),
             (code, _) => code.hint().into(),
@@ -397,6 +407,13 @@ mod tests {
             legacy_status.metadata_mut().insert(HINT_KEY, MetadataValue::from_static("inspect"));
             assert_eq!(hint_of(&legacy_status).is_some(), has_hint);
         }
+    }
+
+    #[test]
+    fn refused_change_of_the_managers_does_not_claim_a_missing_leader() {
+        let status = Status::from(ApiError::managers_not_changed("a change is under way"));
+        assert_eq!(code_of(&status), Some(Code::NoLeader));
+        assert!(hint_of(&status).is_some_and(|hint| hint.contains("`clusterctl manager ls`")));
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
     if let Some(from) = &from {
         verify_address(context, id, from, &address).await?;
     }
-    let to_api_error = |error| ApiError::new(Code::NoLeader, error_chain(&error));
+    let to_api_error = |error| ApiError::managers_not_changed(error_chain(&error));
     context.raft.add_manager(id, &address, spare).await.map_err(to_api_error)?;
     match &from {
         Some(from) => tracing::info!(node_id = %id, name, from, address, "manager moved"),

@@ -88,7 +88,7 @@ pub async fn execute_as_leader(
     if !context.raft.leadership().borrow().this_node_leads_and_caught_up {
         return Err(no_leader("this manager does not lead"));
     }
-    let to_api_error = |error: MembersError| ApiError::new(Code::NoLeader, error_chain(&error));
+    let to_api_error = |error: MembersError| ApiError::managers_not_changed(error_chain(&error));
     // Complete any unfinished membership change first, so that the checks below see the effective set of voters.
     context.raft.finish_joint_change().await.map_err(to_api_error)?;
     let view = context.read(false).await?;
