@@ -40,7 +40,7 @@ impl ApplyContext<'_> {
         if self.state.volume(name).is_some() || self.state.is_legacy_volume(name) {
             return Err(ApplyError::NameTaken { kind: "volume".into(), name: name.to_owned() });
         }
-        self.check_protection(spec)?;
+        self.check_protection(name, spec)?;
         self.admit_branch_volume(name, spec)?;
         let mut volume = Volume {
             id: self.index,

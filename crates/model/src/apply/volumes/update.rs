@@ -17,7 +17,7 @@ impl ApplyContext<'_> {
         spec: &VolumeSpec,
     ) -> Result<ApplyReply, ApplyError> {
         validate::volume(name, spec).map_err(ApplyError::Invalid)?;
-        self.check_protection(spec)?;
+        self.check_protection(name, spec)?;
         self.existing_volume(name)?;
         self.admit_branch_volume(name, spec)?;
         let current = self.existing_volume(name)?;
@@ -72,18 +72,23 @@ impl ApplyContext<'_> {
     }
 
     /// Checks that the cluster has a backup target if the volume requests scheduled backups.
-    pub(super) fn check_protection(&self, spec: &VolumeSpec) -> Result<(), ApplyError> {
-        if spec.protection.backup_every_ms > 0 && self.state.data_settings().backup_to.is_empty() {
-            let problem =
-                "backups have nowhere to go; name a place with `clusterctl cluster update \
-                           --backup-to`"
-                    .to_owned();
-            return Err(ApplyError::Invalid(ValidationError {
-                field: "backup_every".to_owned(),
-                problem,
-            }));
+    pub(super) fn check_protection(&self, name: &str, spec: &VolumeSpec) -> Result<(), ApplyError> {
+        if spec.protection.backup_every_ms == 0 || !self.state.data_settings().backup_to.is_empty()
+        {
+            return Ok(());
         }
-        Ok(())
+        // A queued change stores this text, so it must equal that of older managers until all are upgraded.
+        let problem = if self.state.version() < ClusterVersion::V0_5 {
+            "backups have nowhere to go; name a place".to_owned()
+        } else if self.state.volume(name).is_some() {
+            "the cluster has no backup target; set one".to_owned()
+        } else {
+            format!("the cluster has no backup target for the new volume `{name}`; set one")
+        };
+        Err(ApplyError::Invalid(ValidationError {
+            field: "backup_every".to_owned(),
+            problem: format!("{problem} with `clusterctl cluster update --backup-to`"),
+        }))
     }
 
     /// Checks that each home can create a btrfs image in addition to its existing data.

@@ -37,6 +37,20 @@ fn operation_after(world: &mut TestWorld, ms: u64) -> Option<BackupOperation> {
 }
 
 #[test]
+fn missing_backup_target_names_the_volume_once_all_managers_are_upgraded() {
+    let refusal = |world: &mut TestWorld| {
+        let protection = ProtectionSpec { backup_every_ms: HOUR_MS, ..ProtectionSpec::default() };
+        let spec = VolumeSpec { protection, ..VolumeSpec::default() };
+        let command = Command::CreateVolume { name: "data".into(), spec, from: None, at_ms: 0 };
+        world.apply(command).expect_err("there is no target").to_string()
+    };
+    let mut world = TestWorld::with_nodes(1);
+    assert!(refusal(&mut world).contains(": backups have nowhere to go"));
+    world.raise_version();
+    assert!(refusal(&mut world).contains("no backup target for the new volume `data`"));
+}
+
+#[test]
 fn one_backup_runs_per_period_and_failures_are_retried() {
     let mut world = world_with_backup(ProtectionSpec::default());
     assert_eq!(running_operation(&world), Some(BackupOperation::Backup));

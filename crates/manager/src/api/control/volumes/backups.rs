@@ -503,7 +503,7 @@ pub(super) fn reject_volume_of_branch(state: &State, volume: &str) -> Result<(),
 
 fn no_target_error() -> ApiError {
     let message =
-        "backups have nowhere to go; name a place with `clusterctl cluster update --backup-to`";
+        "the cluster has no backup target; set one with `clusterctl cluster update --backup-to`";
     ApiError::new(Code::NotNow, message)
 }
 
