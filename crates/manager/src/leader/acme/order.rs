@@ -14,7 +14,7 @@ use cluster_model::ingress::certificates::{
 use cluster_planner::acme::{AcmeJobOutcome, failed_order};
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeHandle, ChallengeStatus, ChallengeType, Error,
-    Identifier, NewOrder, Order, OrderStatus,
+    Identifier, NewOrder, Order, OrderStatus, Problem,
 };
 use tokio::time::{Instant, sleep};
 
@@ -313,13 +313,36 @@ async fn respond_to_challenge(
         }
     }
     host.ensure_current()?;
-    match challenge.set_ready().await {
+    let response = challenge.set_ready().await;
+    match response {
         // Some CAs validate synchronously, and respond with the challenge's error.
-        Err(Error::Api(problem)) if is_validation_error(problem.r#type.as_deref()) => {
+        Err(Error::Api(problem))
+            if has_type(&problem, &["connection", "dns", "incorrectResponse", "tls"]) =>
+        {
             Err(AcmeError::Validation(problem_detail(&problem)))
+        }
+        // A previous leader may have responded too. Let's Encrypt then reports a conflict, while the challenge stays pending.
+        Err(Error::Api(problem)) if has_type(&problem, &["conflict"]) => Ok(()),
+        // Pebble uses a general error for that case, so the authorization has to confirm it.
+        Err(Error::Api(problem)) if has_type(&problem, &["malformed", "malformedRequest"]) => {
+            if has_validation_begun(order).await? {
+                Ok(())
+            } else {
+                Err(Error::Api(problem).into())
+            }
         }
         other => Ok(other?),
     }
+}
+
+async fn has_validation_begun(order: &mut Order) -> Result<bool, AcmeError> {
+    let mut authorizations = order.authorizations();
+    let Some(mut authorization) = authorizations.next().await.transpose()? else {
+        return Ok(false);
+    };
+    let state = authorization.refresh().await?;
+    Ok(state.status != AuthorizationStatus::Pending
+        || state.challenges.iter().any(|challenge| challenge.status != ChallengeStatus::Pending))
 }
 
 async fn store_http_challenge(
@@ -339,9 +362,10 @@ async fn store_http_challenge(
     Ok(())
 }
 
-fn is_validation_error(kind: Option<&str>) -> bool {
-    let kinds = [":connection", ":dns", ":incorrectResponse", ":tls"];
-    kind.is_some_and(|kind| kinds.iter().any(|suffix| kind.ends_with(suffix)))
+/// Returns whether the URN of the problem's type ends with one of these names.
+fn has_type(problem: &Problem, names: &[&str]) -> bool {
+    let name = problem.r#type.as_deref().and_then(|urn| urn.rsplit_once(':'));
+    name.is_some_and(|(_, name)| names.contains(&name))
 }
 
 /// Fetches the reason why an order is invalid. The reason is on the challenge; the order itself has an error only if

@@ -27,6 +27,7 @@ pub type MockResponse = (u16, String, String);
 /// The mock's configuration and its record of the requests that it received.
 #[derive(Default)]
 pub struct MockAcmeState {
+    pub base_url: String,
     pub validity_s: u64,
     /// If set, the next response with renewal information requests an immediate renewal.
     pub renew_next_immediately: bool,
@@ -76,7 +77,11 @@ impl MockAcmeServer {
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = format!("https://{}", listener.local_addr().unwrap());
-        let state = Arc::new(Mutex::new(MockAcmeState { validity_s, ..MockAcmeState::default() }));
+        let state = Arc::new(Mutex::new(MockAcmeState {
+            base_url: base.clone(),
+            validity_s,
+            ..MockAcmeState::default()
+        }));
         let (mock, directory) = (Self(state.clone()), format!("{base}/directory"));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

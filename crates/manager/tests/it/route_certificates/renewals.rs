@@ -199,6 +199,43 @@ async fn pending_order_with_failed_authorization_is_abandoned() {
 }
 
 #[tokio::test]
+async fn refused_response_to_a_challenge_fails_the_order_only_before_its_validation() {
+    let Some((env, mock)) = start(90 * DAY_S).await else { return };
+    env.create_routes_with_dns("web", &[APP]).await;
+    let mut certificate = env.wait_for_certificate(APP).await;
+    let base_url = mock.state().base_url.clone();
+    let authorization = |status: &str| {
+        let url = format!("{base_url}/challenge");
+        let body = json!({
+            "identifier": { "type": "dns", "value": APP },
+            "status": "pending",
+            "challenges": [{ "type": "http-01", "url": url, "status": status, "token": "token" }],
+        });
+        ("/authorization", (200, String::new(), body.to_string()))
+    };
+    let renew_with_refusal = async |status: u16, kind: &str, status_afterwards: Option<&str>| {
+        let refusal = ("/challenge", problem_response(status, kind, "no response expected", ""));
+        let responses = [authorization("pending"), refusal].into_iter();
+        mock.state().next_order_is_pending = true;
+        mock.state().scripted_responses =
+            responses.chain(status_afterwards.map(authorization)).collect();
+        env.retry_certificate(APP, true).await.unwrap();
+    };
+    // These are the responses of Pebble and of Let's Encrypt.
+    for (status, kind, afterwards) in
+        [(400, "malformed", Some("processing")), (409, "conflict", None)]
+    {
+        renew_with_refusal(status, kind, afterwards).await;
+        certificate = env.wait_for_new_certificate(&certificate).await;
+        assert!(mock.state().scripted_responses.is_empty());
+    }
+    assert_eq!(mock.state().new_orders.len(), 3);
+
+    renew_with_refusal(400, "malformed", Some("pending")).await;
+    env.wait_for_problem(APP, "no response expected").await;
+}
+
+#[tokio::test]
 async fn revocation_is_retried_without_a_reason_code() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     env.create_routes_with_dns("web", &[APP]).await;
