@@ -1,5 +1,6 @@
 //! `volume create|ls|inspect|update|move|backup|restore|rm` and more: manages data that outlives the tasks that use it.
 
+mod backup_list;
 pub mod backups;
 mod create;
 mod import;
@@ -41,7 +42,7 @@ pub enum VolumeCommand {
     /// Back up a part now
     Backup(backups::VolumeBackupArgs),
     /// List the backups of a part
-    Backups(backups::VolumeListBackupsArgs),
+    Backups(backup_list::VolumeListBackupsArgs),
     /// Test the newest backup of a part by restoring it into a temporary directory
     Verify(backups::VolumeBackupArgs),
     /// Restore a backup, a snapshot, or data that was set aside
@@ -84,7 +85,7 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
         VolumeCommand::Backup(args) => {
             backups::run(BackupOperation::Backup, args, invocation).await
         }
-        VolumeCommand::Backups(args) => backups::list(args, invocation).await,
+        VolumeCommand::Backups(args) => backup_list::list(args, invocation).await,
         VolumeCommand::Verify(args) => {
             backups::run(BackupOperation::Verify, args, invocation).await
         }

@@ -20,7 +20,7 @@ use serde::Serialize;
 use self::source::{RestoreSource, RestoreTarget};
 use super::view::SetAsideView;
 use super::watch::{self, OperationProgress, StartedOperation, VolumeWatcher};
-use super::{backups, fetch_volumes, split_part_name};
+use super::{backup_list, fetch_volumes, split_part_name};
 use crate::commands::service::converge::WaitArgs;
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
@@ -145,7 +145,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
             operation.matching_outcome(part.restored.as_ref(), part.restoring).is_some();
         restore_progress(operation, full_name, part).map_err(|error| match &source {
             RestoreSource::Backup(_) if has_ended && error.hint.is_none() && !args.all_parts => {
-                let hint = backups::older_backup_hint(&target.full_name);
+                let hint = backup_list::older_backup_hint(&target.full_name);
                 error.hint(format!("if the backup is damaged, {hint}"))
             }
             _ => error,

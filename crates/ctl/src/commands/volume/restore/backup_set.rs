@@ -10,7 +10,7 @@ use cluster_pb::control::v1::{Backup, ListBackupsResponse, SetAside, SetMember, 
 
 use super::source::{RestoreSource, RestoreTarget};
 use super::{VolumeRestoreArgs, all_parts, impact};
-use crate::commands::volume::{backups, split_part_name};
+use crate::commands::volume::{backup_list, split_part_name};
 use crate::invocation::Invocation;
 
 pub struct BackupSetMember {
@@ -94,7 +94,7 @@ impl PartnerBackups {
             }
             let hint =
                 format!("leave out --together to restore {} without {name}", own_backups.part);
-            let listing = backups::fetch_backups(&name, volumes, invocation).await;
+            let listing = backup_list::fetch_backups(&name, volumes, invocation).await;
             partners.0.insert(name, listing.map_err(|error| error.hint(hint))?.backups);
         }
         Ok(partners)

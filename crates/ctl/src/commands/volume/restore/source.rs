@@ -11,7 +11,9 @@ use cluster_wire::backups::{SET_ASIDE_METHOD, is_dump};
 use super::VolumeRestoreArgs;
 use super::backup_set::{BackupSetMember, PartnerBackups};
 use crate::commands::volume::protection::ProtectionView;
-use crate::commands::volume::{backups, select_part, set_aside, split_part_name, volume_not_found};
+use crate::commands::volume::{
+    backup_list, select_part, set_aside, split_part_name, volume_not_found,
+};
 use crate::invocation::Invocation;
 use crate::local_time::UserTimeZone;
 
@@ -84,7 +86,7 @@ impl RestoreSource {
         }
         let now_ms = invocation.clock.now_ms();
         let at_ms = args.at.map(|at| at.at_ms(now_ms, UserTimeZone::local)).transpose()?;
-        let mut listing = backups::fetch_backups(part_arg, volumes, invocation).await?;
+        let mut listing = backup_list::fetch_backups(part_arg, volumes, invocation).await?;
         if args.backup.is_none() {
             // `foreign_ids` are the backups that another cluster created.
             listing.backups.retain(|backup| !listing.foreign_ids.contains(&backup.id));
