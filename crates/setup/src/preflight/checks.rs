@@ -3,6 +3,7 @@
 mod common;
 #[cfg(test)]
 mod fixtures;
+mod managers;
 mod metrics;
 mod network;
 mod routes;
@@ -104,25 +105,25 @@ const CHECKS: &[PreflightCheck] = &[
         name: "managers",
         role: None,
         rationale: "a machine joins through a manager, and then keeps a session with one",
-        evaluate: common::managers,
+        evaluate: managers::reachability,
     },
     PreflightCheck {
         name: "distance",
         role: MANAGER,
         rationale: "each write waits for a majority of the managers",
-        evaluate: common::manager_latency,
+        evaluate: managers::latency,
     },
     PreflightCheck {
         name: "clock-skew",
         role: None,
         rationale: "certificates have dates: managers refuse a machine whose clock is half an hour off",
-        evaluate: common::clock_skew,
+        evaluate: managers::clock_skew,
     },
     PreflightCheck {
         name: "clock-sync",
         role: None,
         rationale: "clocks that are not synchronised drift apart, and with them logs, schedules and certificates",
-        evaluate: common::clock_sync,
+        evaluate: managers::clock_sync,
     },
     PreflightCheck {
         name: "devices",
