@@ -7,6 +7,7 @@
 mod backups;
 mod btrfs;
 mod copies;
+mod copy_replacement;
 mod dump_readiness;
 mod grouped_backups;
 mod interruptions;
