@@ -94,7 +94,7 @@ struct RefStoreState {
 impl RefStore {
     pub(crate) fn load(layout: &StoreLayout) -> Result<Self> {
         let path = layout.refs_path();
-        let document = if path.exists() {
+        let mut document = if path.exists() {
             let bytes = layout::read_bounded(&path, MAX_FILE_BYTES)?;
             let document: RefsFile = serde_json::from_slice(&bytes)
                 .map_err(|e| ImageError::io("reading image names from", &path, e.into()))?;
@@ -110,6 +110,15 @@ impl RefStore {
         } else {
             RefsFile::default()
         };
+        // A worker of 0.4.0 accepted an uploaded image under the digest of another, such as that of another stack.
+        document.refs.retain(|name, entry| {
+            let is_forged =
+                name.is_built() && name.digest().is_some_and(|digest| !entry.matches_digest(digest));
+            if is_forged {
+                tracing::warn!(%name, "ignoring a built image whose name has the digest of another image");
+            }
+            !is_forged
+        });
         Ok(Self {
             state: Mutex::new(RefStoreState {
                 refs: document.refs,

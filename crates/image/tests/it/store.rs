@@ -77,6 +77,23 @@ async fn legacy_store_works_and_its_blobs_are_pruned() {
 }
 
 #[tokio::test]
+async fn built_name_with_the_digest_of_another_image_is_ignored() {
+    let (fixture, stored, other) = (TestStore::new(), sample_image(b"1"), sample_image(b"2"));
+    fixture.import(oci_archive(&[("web:1", &stored)])).await.unwrap();
+    let TestStore { store, dir } = fixture;
+    drop(store);
+    let [genuine, forged] = [&stored, &other].map(|image| {
+        format!("{}/shop/web@{}", cluster_input::image_name::BUILT_REGISTRY, image.digest())
+    });
+    let entry = format!(r#"{{"manifest":"{}","last_used_s":1,"loaded":true}}"#, stored.digest());
+    let refs_json = format!(r#"{{"version":1,"refs":{{"{genuine}":{entry},"{forged}":{entry}}}}}"#);
+    fs::write(dir.path().join("refs.json"), refs_json).unwrap();
+    let store = ImageStore::open(dir.path()).unwrap();
+    assert!(store.find_local(&reference(&genuine)).await.unwrap().is_some());
+    assert!(store.find_local(&reference(&forged)).await.unwrap().is_none());
+}
+
+#[tokio::test]
 async fn corruption_error_names_the_file() {
     let image = sample_image(b"1");
     let fixture = TestStore::new();
