@@ -48,13 +48,6 @@ impl TaskBody {
             return timed_out.map(|()| Some(Err(AbortReason("task-silent"))));
         };
         self.idle_timeout.record_activity(Instant::now());
-        // hyper ends a body without an error when its stream is reset with `NO_ERROR`.
-        if frame.is_none()
-            && matches!(self.connection, Some(TaskConnection::Http2(_)))
-            && !self.body.is_end_stream()
-        {
-            return Poll::Ready(Some(Err(AbortReason("task-closed"))));
-        }
         self.has_ended = frame
             .as_ref()
             .is_none_or(|result| result.as_ref().is_ok_and(|result| result.is_trailers()));

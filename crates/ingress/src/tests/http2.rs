@@ -189,6 +189,21 @@ async fn refused_stream_is_retried_with_its_body() {
 }
 
 #[tokio::test]
+async fn response_to_head_gets_no_length_that_the_task_has_not_sent() {
+    let mut proxy = TestProxy::new().await;
+    let h2c = Route { protocol: BackendProtocol::H2c, ..route("a.test") };
+    let mut task = Http2Task::spawn(proxy.add_scripted_service("web", [h2c]).await);
+    let mut client = client(&proxy).await;
+    let request = Request::head("http://a.test/").body(()).unwrap();
+    let (response, _) = client.send_request(request, true).unwrap();
+    let (_request, mut respond) = task.next_request().await;
+    let _open_stream = respond.send_response(Response::new(()), false).unwrap();
+    let response = with_timeout(response).await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers().get("content-length"), None);
+}
+
+#[tokio::test]
 async fn reset_response_does_not_look_complete() {
     let mut proxy = TestProxy::new().await;
     let h2c = Route { protocol: BackendProtocol::H2c, ..route("a.test") };

@@ -68,7 +68,8 @@ impl Http2Responder {
         head.headers.remove(header::CONNECTION);
         head.headers.entry(header::DATE).or_insert_with(current_date);
         let is_empty = body.is_end_stream();
-        if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
+        // The body of a response to HEAD has the size 0, which is not the length of its resource.
+        if let Some(length @ 1..) = body.size_hint().exact().filter(|_| !is_empty) {
             head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
         }
         let stream = {
