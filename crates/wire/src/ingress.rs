@@ -138,8 +138,10 @@ fn forward_auth_from_pb(auth: pb::ForwardAuth) -> Result<ForwardAuth, DecodeErro
 /// Parses address ranges, each either in CIDR notation or a single address.
 pub fn ip_ranges_from_pb(field: &str, ranges: &[String]) -> Result<Vec<IpNet>, DecodeError> {
     let decode = |text: &String| {
-        let range = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-        range.map(|range| range.trunc()).map_err(|_| {
+        let range = (text.parse().ok())
+            .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+            .or_else(|| parse_zero_padded_range(text));
+        range.map(|range| range.trunc()).ok_or_else(|| {
             let escaped: String = text.chars().take(60).flat_map(char::escape_debug).collect();
             field_error(
                 field,
@@ -148,4 +150,32 @@ pub fn ip_ranges_from_pb(field: &str, ranges: &[String]) -> Result<Vec<IpNet>, D
         })
     };
     ranges.iter().map(decode).collect()
+}
+
+/// Parses an IPv4 range such as `192.168.001.0/24`. Earlier releases read its octets as decimal, and `ipnet` refuses it.
+fn parse_zero_padded_range(text: &str) -> Option<IpNet> {
+    let (address, prefix) = text.split_once('/')?;
+    let decimal = |digits: &str| {
+        let is_plain = digits.len() <= 3 && digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse::<u8>().ok().filter(|_| is_plain)
+    };
+    let octets: Vec<u8> = address.split('.').map(decimal).collect::<Option<_>>()?;
+    IpNet::new(<[u8; 4]>::try_from(octets).ok()?.into(), decimal(prefix)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_padded_ranges_keep_their_decimal_meaning() {
+        let decode =
+            |text: &str| Some(ip_ranges_from_pb("allow", &[text.into()]).ok()?[0].to_string());
+        assert_eq!(decode("192.168.001.010/32").as_deref(), Some("192.168.1.10/32"));
+        assert_eq!(decode("010.0.0.0/08").as_deref(), Some("10.0.0.0/8"));
+        for invalid in ["010.0.0/8", "010.0.0.0/33", "+10.0.0.0/8", "0010.0.0.0/8", "010.0.0.256/8"]
+        {
+            assert_eq!(decode(invalid), None, "{invalid}");
+        }
+    }
 }
