@@ -194,7 +194,7 @@ fn cp_and_run_work(cluster: &Cluster, dir: &tempfile::TempDir) {
     cluster.ctl_ok(&["cp", "box.1:/new", dir.path().to_str().expect("a string")]);
     assert!(dir.path().join("new/deep/file").is_file());
     cluster.ctl_fails(1, &["/none: No such file"], &["cp", "box.1:/none", &path("none")]);
-    cluster.ctl_fails(1, &["there is no "], &["cp", &path("none"), "box.1:/"]);
+    cluster.ctl_fails(1, &["there is no such file"], &["cp", &path("none"), "box.1:/"]);
     cluster.ctl_fails(
         1,
         &["/etc/hosts: it is mounted"],

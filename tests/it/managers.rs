@@ -113,7 +113,7 @@ fn membership_changes_require_a_reachable_quorum() {
     wait_for_roles(context, &["m1 leader", "(m2 voter)", "m3 voter"], SHORT_TIMEOUT);
     let info = ctl(context, &["cluster", "info"]);
     assert!(info.stderr.contains("warning: manager m2 (voter) is not heard"), "{info:?}");
-    ctl_fails(context, &["manager", "demote", "m3"], &["E0113", "without m3 1 of 2", "m2 (for"]);
+    ctl_fails(context, &["manager", "demote", "m3"], &["E0113", "without m3, 1 of 2", "m2 (for"]);
     ctl_fails(context, &["manager", "rm", "m3"], &["E0113", "m2 (for"]);
     ctl_succeeds(context, &["manager", "rm", "m2"]);
     wait_for_roles(context, &["m1 leader", "m3 voter"], SHORT_TIMEOUT);

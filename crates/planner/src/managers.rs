@@ -122,7 +122,7 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
         ));
     }
     let preposition = if matches!(change, VoterChange::Promote(_)) { "with" } else { "without" };
-    check_quorum(&voters_after, &format!("{preposition} {name}"))
+    check_quorum(&voters_after, &format!("{preposition} {name},"))
         .map_err(|error| format!("{error}. Start them again, or demote or remove those first"))
 }
 

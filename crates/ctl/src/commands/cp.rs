@@ -102,7 +102,7 @@ async fn copy_from_task(
         && requires_dir(to)
         && (is_dir_content(to) || container.stat(path).await?.kind != PathKind::Directory)
     {
-        return Err(Error::refused(format!("there is no folder {to}")));
+        return Err(Error::refused(format!("there is no directory {to}")));
     }
     let UnpackTarget { dir: target_dir, name } =
         unpack_target(path, &resolve_local_dest(to, dest_kind)?, dest_kind);
@@ -132,11 +132,13 @@ async fn copy_to_task(
     let source_metadata =
         if args.follow_link { fs::metadata(from) } else { fs::symlink_metadata(from) };
     let Ok(source_metadata) = source_metadata else {
-        return Err(Error::refused(format!("there is no {from}")));
+        return Err(Error::refused(format!(
+            "cannot copy {from}: there is no such file or directory"
+        )));
     };
     let dest = container.stat(path).await?;
     if source_metadata.is_dir() && dest.kind == PathKind::File {
-        return Err(Error::refused(format!("{path} is a file, and {from} is a folder")));
+        return Err(Error::refused(format!("{path} is a file, and {from} is a directory")));
     }
     // A missing destination that ends in `/` is created only if the source is a directory.
     if dest.kind == PathKind::Missing

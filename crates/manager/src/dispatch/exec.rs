@@ -145,7 +145,7 @@ impl ExecRequests {
                 Err(Some(failure)) => return Err(failure),
             }
         }
-        problems.insert(0, format!("worker {name} is in touch with no manager that could ask it"));
+        problems.insert(0, format!("worker {name} is not connected to any reachable manager"));
         Err(ApiError::new(Code::NotNow, problems.join("; ")))
     }
 

@@ -49,7 +49,7 @@ fn refusals_name_unreachable_peers_and_a_remedy() {
         (
             "vvV",
             VoterChange::Demote(NodeId(2)),
-            ["without m2 1 of 2 voters is heard", "m3 (for 1 minute)"],
+            ["without m2, 1 of 2 voters is heard", "m3 (for 1 minute)"],
         ),
         ("vvV", VoterChange::Remove(NodeId(1)), ["2 are needed", "demote or remove those first"]),
         ("vVV", VoterChange::Remove(NodeId(3)), ["now 1 of 3 voters is heard", "recover"]),

@@ -57,5 +57,5 @@ fn interrupted_copy_reports_progress_and_keeps_old_file() {
 
     let missing = dir.path().join("missing/.");
     let output = run_cp(Vec::new(), &missing);
-    assert!(output.code == 1 && output.err.contains("there is no folder"), "{}", output.err);
+    assert!(output.code == 1 && output.err.contains("there is no directory"), "{}", output.err);
 }

@@ -161,10 +161,13 @@ async fn run_for_part(
     let mut joins_earlier = operation == BackupOperation::Backup
         && selected.is_some_and(|(_, part)| is_backing_up(part));
     if joins_earlier {
-        let consequence =
-            if args.wait.detach { "so --detach starts none" } else { "so a new one follows it" };
+        let consequence = if args.wait.detach {
+            "but --detach starts no other"
+        } else {
+            "so a new one follows it"
+        };
         invocation.printer.message(&format!(
-            "warning: a backup of {} is already running, {consequence}; it may lack the latest writes",
+            "warning: a backup of {} is already running and may lack the latest writes, {consequence}",
             args.part
         ));
     }

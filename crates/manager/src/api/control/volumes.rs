@@ -349,7 +349,7 @@ fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, ApiError
             return Err(ApiError::new(Code::NotNow, message));
         }
         ("", ..) => {
-            let problem = format!("volume `{name}` has several; name one of {}", names());
+            let problem = format!("volume `{name}` has several parts; name one of {}", names());
             return Err(ApiError::invalid_field("part", problem));
         }
         _ => {}

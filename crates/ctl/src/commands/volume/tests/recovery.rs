@@ -127,7 +127,7 @@ fn running_backup_does_not_count_as_the_requested_one() {
         assert_eq!((output.code, manager.received::<BackUpVolumeRequest>().len()), (0, 2));
     }
     let (output, manager) = run(&[running], "volume backup db --detach");
-    assert_contains(&output.err, &["is already running, so --detach starts none"]);
+    assert_contains(&output.err, &["may lack the latest writes, but --detach starts no other"]);
     assert_eq!(manager.received::<BackUpVolumeRequest>().len(), 1);
 }
 
