@@ -21,6 +21,8 @@ use crate::probe;
 const SITE: &str = "site";
 /// Number of times that a command may refuse to begin, because the interrupted run has left a server rebooting.
 const MAX_REFUSALS: usize = 60;
+/// Time for which the previous release must serve the visitors without a failure before it is upgraded.
+const WARM_UP: Duration = Duration::from_secs(30);
 
 impl FirstDay<'_> {
     pub(super) fn replace_only_server(&mut self) -> Result<()> {
@@ -89,6 +91,14 @@ impl FirstDay<'_> {
         let tasks = self.create_site()?;
         let hook = DnsHook::start(lab)?;
         if previous_dir.is_some() {
+            // On slow machines, the ingress of 0.4.0 can fail requests while it opens its first connections to other
+            // workers. Those failures precede the upgrade, so they must not count against it.
+            drill.retry("the previous release to answer every request", || {
+                visitors::ensure_no_failure(lab, &hook, rate, || {
+                    std::thread::sleep(WARM_UP);
+                    Ok(())
+                })
+            })?;
             let command = format!("cluster upgrade --packages {}", self.package_dir.display());
             visitors::ensure_no_failure(lab, &hook, rate, || self.run_with_kills(&command))?;
             ensure_same_tasks(&tasks, &drill.running_task_ids(SITE)?, "the upgrade")?;
