@@ -27,7 +27,7 @@ pub struct ProxyLimits {
     pub pool_idle_timeout: Duration,
     pub request_idle_timeout: Duration,
     pub tunnel_idle_timeout: Duration,
-    /// Timeout for connecting to a task, if there is another task to try.
+    /// Time after which a request that is still connecting to a task also tries another one.
     pub connect_timeout: Duration,
     /// Maximum time that a request waits for an available task.
     pub queue_timeout: Duration,

@@ -6,7 +6,8 @@
 //!   retried once. A failure on a reused idle connection does not consume that retry.
 //! - If the task rejects `Expect` with 417 before it has received the body, the request is retried once without that
 //!   header.
-//! - If a new connection takes long, the request uses a connection that has become idle in the meantime.
+//! - If a new connection takes long, other tasks are tried in parallel, and the request also accepts a connection that
+//!   has become idle in the meantime.
 //! - If no untried task remains, the request is queued, provided that the service can sleep or had a ready task
 //!   recently. It waits longer for a sleeping service, and during a verified update.
 
@@ -15,6 +16,7 @@ mod expectation;
 mod http1;
 mod http2;
 mod pool;
+mod selection;
 mod upload;
 
 use std::future::poll_fn;
@@ -22,27 +24,22 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 
-use self::balancer::QueuePermit;
 pub use self::balancer::{InFlightGuard, LoadBalancer, TaskEndpoint, TaskLease};
 pub use self::expectation::ExpectContinue;
 use self::http1::Http1Connection;
 use self::http2::Http2Connection;
+use self::selection::{ObtainedConnection, TaskSelection};
 use self::upload::UploadBody;
 pub use self::upload::{ReplayableUpload, UploadError};
 use crate::client::{ClientConnection, Http2Responder};
 use crate::reply::{IdleTimeout, LocalReply, RequestRecord};
 use crate::request::header_case;
-use crate::shared::Shared;
 use crate::table::RouteEntry;
-
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A request after rewriting for the task. It is kept for retries until a response starts.
 pub struct OutgoingRequest {
@@ -111,11 +108,6 @@ pub enum TaskConnection {
     Http2(Arc<Http2Connection>),
 }
 
-struct ObtainedConnection {
-    connection: TaskConnection,
-    is_reused: bool,
-}
-
 /// The reason why an attempt produced no response.
 enum AttemptError {
     /// The request was not sent, or HTTP/2 reported it as unprocessed.
@@ -143,7 +135,7 @@ pub async fn send(
     let mut selection = TaskSelection::new(record.started_at, shared.limits.queue_timeout);
     let mut has_retried = false;
     loop {
-        let Some(mut lease) = entry.balancer.pick(
+        let Some(lease) = entry.balancer.pick(
             entry.route.sticky,
             &outgoing.sticky_cookies,
             &selection.failed_tasks,
@@ -152,23 +144,18 @@ pub async fn send(
             continue;
         };
         record.task = Some(lease.task.clone());
-        let pool = &lease.task.pool;
-        let pooled =
-            selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
+        let pooled = selection.take_pooled(entry, outgoing, &lease);
+        let is_pooled = pooled.is_some();
         let obtained = match pooled {
-            Some(connection) => Some(ObtainedConnection { connection, is_reused: true }),
-            None => {
-                let obtained =
-                    Box::pin(selection.obtain_connection(shared, entry, outgoing, &mut lease))
-                        .await;
-                record.task = Some(lease.task.clone());
-                obtained
-            }
+            Some(connection) => Some(ObtainedConnection { connection, lease, is_reused: true }),
+            None => Box::pin(selection.obtain_connection(shared, entry, outgoing, lease)).await,
         };
-        let Some(ObtainedConnection { mut connection, is_reused }) = obtained else {
-            selection.mark_failed(&lease.task);
+        let Some(ObtainedConnection { mut connection, lease, is_reused }) = obtained else {
             continue;
         };
+        if !is_pooled {
+            record.task = Some(lease.task.clone());
+        }
         selection.queue_permit = None;
         let failure = match send_attempt(&mut connection, outgoing, idle_timeout, &client).await {
             Ok(response)
@@ -217,8 +204,7 @@ pub async fn send(
             AttemptError::WrongProtocol(cause) => return Err(LocalReply::not_http(service, cause)),
             _ => return Err(LocalReply::task_closed(service)),
         }
-        // The other idle connections are probably stale too.
-        selection.may_use_pool = false;
+        selection.has_lost_connection = true;
         if !is_reused {
             selection.mark_failed(&lease.task);
         }
@@ -271,146 +257,5 @@ async fn send_attempt(
             })
             .await
         }
-    }
-}
-
-/// The state of one request's search for a task that accepts it.
-struct TaskSelection {
-    started_at: Instant,
-    deadline: Instant,
-    /// The tasks that have failed since the last back-off.
-    failed_tasks: Vec<Arc<TaskEndpoint>>,
-    may_use_pool: bool,
-    backoff: Duration,
-    /// The permit that the request holds while it is queued.
-    queue_permit: Option<QueuePermit>,
-}
-
-impl TaskSelection {
-    fn new(started_at: Instant, queue_timeout: Duration) -> Self {
-        Self {
-            started_at,
-            deadline: started_at + queue_timeout,
-            failed_tasks: Vec::new(),
-            may_use_pool: true,
-            backoff: INITIAL_BACKOFF,
-            queue_permit: None,
-        }
-    }
-
-    fn mark_failed(&mut self, task: &Arc<TaskEndpoint>) {
-        task.penalize();
-        self.failed_tasks.push(task.clone());
-    }
-
-    /// Opens a connection to the task of `lease`. If that takes long, as in a burst on a slow worker, an idle connection
-    /// to any task serves instead, and `lease` changes to that task.
-    async fn obtain_connection(
-        &self,
-        shared: &Shared,
-        entry: &RouteEntry,
-        outgoing: &OutgoingRequest,
-        lease: &mut TaskLease,
-    ) -> Option<ObtainedConnection> {
-        let take_idle = async {
-            // Without this delay, the pool of a distant task would never grow.
-            sleep(shared.limits.connect_timeout).await;
-            loop {
-                if let Some(idle_lease) = entry.balancer.pick(false, &[], &[])
-                    && idle_lease.task.pool.can_reuse(entry.route.port, outgoing)
-                    && let Some(connection) = idle_lease.task.pool.take(entry.route.port, outgoing)
-                {
-                    return (idle_lease, connection);
-                }
-                sleep(MAX_BACKOFF).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            connection = self.connect(shared, entry, outgoing, &lease.task) => {
-                Some(ObtainedConnection { connection: connection?, is_reused: false })
-            }
-            (idle_lease, connection) = take_idle, if self.may_use_pool => {
-                *lease = idle_lease;
-                Some(ObtainedConnection { connection, is_reused: true })
-            }
-        }
-    }
-
-    async fn connect(
-        &self,
-        shared: &Shared,
-        entry: &RouteEntry,
-        outgoing: &OutgoingRequest,
-        task: &Arc<TaskEndpoint>,
-    ) -> Option<TaskConnection> {
-        let now = Instant::now();
-        if now >= self.deadline {
-            return None;
-        }
-        let has_alternatives = entry.balancer.task_count() > self.failed_tasks.len() + 1;
-        let connect_deadline = now + shared.limits.connect_timeout;
-        let deadline =
-            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
-        let port = entry.route.port;
-        let connecting =
-            timeout_at(deadline, shared.backends.connect(&task.id, port, outgoing.client_address));
-        let stream = task.removed.run_until_cancelled(connecting).await?;
-        let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let stream = stream
-            .inspect_err(
-                |error| tracing::debug!(task_id = task.id, port, %error, "failed to connect to a task"),
-            )
-            .ok()?;
-        let connection = if outgoing.is_http2 {
-            let connection = Http2Connection::start(stream, port).await?;
-            task.pool.add_http2(connection.clone(), shared.limits.pool_idle_timeout);
-            TaskConnection::Http2(connection)
-        } else {
-            TaskConnection::Http1(Http1Connection::start(stream, port).await?)
-        };
-        (!task.removed.is_cancelled()).then_some(connection)
-    }
-
-    /// Waits until the task list changes, or until it is time to retry the tasks that failed.
-    async fn wait(&mut self, shared: &Shared, entry: &RouteEntry) -> Result<(), LocalReply> {
-        let balancer = &entry.balancer;
-        let unavailable = || match balancer.task_count() {
-            0 if balancer.can_sleep() => LocalReply::waking(&entry.service_name),
-            0 => LocalReply::no_ready_task(&entry.service_name),
-            _ => LocalReply::no_reachable_task(&entry.service_name),
-        };
-        let changed = balancer.tasks_changed.notified();
-        let now = Instant::now();
-        let needs_waking = balancer.can_sleep() && balancer.task_count() == 0;
-        // A restarted old task may count as ready before it listens, so an update also extends the wait if there are tasks.
-        let awaits_update =
-            balancer.is_verifying() && balancer.had_task_within(shared.limits.update_task_window);
-        if needs_waking || awaits_update {
-            self.deadline = self.deadline.max(self.started_at + shared.limits.wake_timeout);
-        }
-        let expects_task = needs_waking
-            || awaits_update
-            || balancer.had_task_within(shared.limits.recent_task_window);
-        if now >= self.deadline || !expects_task {
-            return Err(unavailable());
-        }
-        if needs_waking && balancer.queued_count() == 0 {
-            shared.wake_requested.notify_one();
-        }
-        if self.queue_permit.is_none() {
-            self.queue_permit =
-                Some(balancer.enqueue(&shared.queue_permits).ok_or_else(unavailable)?);
-        }
-        // A task may have been added since the last pick.
-        if balancer.pick(false, &[], &self.failed_tasks).is_none() {
-            let has_tasks = balancer.task_count() > 0;
-            let wake_at =
-                if has_tasks { self.deadline.min(now + self.backoff) } else { self.deadline };
-            let _ = timeout_at(wake_at, changed).await;
-            self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
-            self.failed_tasks.clear();
-        }
-        Ok(())
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,8 +32,8 @@ pub struct MockBackends {
     pub connect_attempts: Mutex<Vec<String>>,
     /// Connections that `connect` returns before it opens a real connection.
     pub injected_connections: Mutex<Vec<Box<dyn ByteStream>>>,
-    /// Whether new connection attempts never complete.
-    pub is_stalled: AtomicBool,
+    /// Connection attempts wait while a test holds this lock.
+    pub stall: tokio::sync::Mutex<()>,
     pub deploys: Mutex<Vec<DeployHookRequest>>,
 }
 
@@ -48,9 +47,10 @@ impl ProxyBackends for MockBackends {
     ) -> io::Result<Box<dyn ByteStream>> {
         lock(&self.connect_attempts).push(task_id.to_owned());
         // The task ID `blackhole` simulates a connection attempt that never completes.
-        if task_id == "blackhole" || self.is_stalled.load(Relaxed) {
+        if task_id == "blackhole" {
             std::future::pending::<()>().await;
         }
+        drop(self.stall.lock().await);
         if let Some(connection) = lock(&self.injected_connections).pop() {
             return Ok(connection);
         }

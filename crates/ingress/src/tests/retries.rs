@@ -1,7 +1,6 @@
 //! Tests of load balancing and retries.
 
 use std::io;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::stream;
@@ -48,7 +47,7 @@ async fn request_takes_an_idle_connection_if_connecting_stalls() {
     .await;
     let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (_first_client, mut connection) = proxy.start_request(&task, GET).await;
-    proxy.backends.is_stalled.store(true, Relaxed);
+    let _stall = proxy.backends.stall.lock().await;
 
     let mut client = proxy.client().await;
     client.send(GET).await;
@@ -58,6 +57,71 @@ async fn request_takes_an_idle_connection_if_connecting_stalls() {
     connection.send_ok().await;
     assert_eq!(client.read_message().await.status(), 200);
     assert_eq!(lock(&proxy.backends.connect_attempts).len(), 2);
+}
+
+#[tokio::test]
+async fn slow_attempts_are_neither_cancelled_nor_repeated() {
+    let mut proxy =
+        TestProxy::with_limits(|limits| limits.connect_timeout = Duration::from_millis(20)).await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    proxy.set_tasks("web", &["web", "blackhole"]);
+    let stall = proxy.backends.stall.lock().await;
+    let mut client = proxy.client().await;
+    client.send(POST).await;
+    wait_until(|| lock(&proxy.backends.connect_attempts).len() == 2).await;
+    // Leave time for several repetitions.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    drop(stall);
+    assert_eq!(client.read_message().await.text(), "hi");
+    assert_eq!(*lock(&proxy.backends.connect_attempts), ["web", "blackhole"]);
+}
+
+#[tokio::test]
+async fn refusing_task_is_retried_while_another_does_not_respond() {
+    let mut proxy =
+        TestProxy::with_limits(|limits| limits.connect_timeout = Duration::from_millis(20)).await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    proxy.set_tasks("web", &["late", "blackhole"]);
+    let mut client = proxy.client().await;
+    client.send(POST).await;
+    wait_until(|| lock(&proxy.backends.connect_attempts).len() >= 3).await;
+    proxy.add_echo_task("late").await;
+    assert_eq!(client.read_message().await.text(), "hi");
+    assert_eq!(lock(&proxy.backends.connect_attempts)[..3], ["late", "blackhole", "late"]);
+}
+
+#[tokio::test]
+async fn task_that_closed_the_connection_is_not_retried_while_another_is_slow() {
+    let mut proxy =
+        TestProxy::with_limits(|limits| limits.connect_timeout = Duration::from_millis(20)).await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    let closing = proxy.add_scripted_task("local").await;
+    proxy.set_tasks("web", &["local"]);
+    let (mut client, connection) = proxy.start_request(&closing, GET).await;
+    proxy.set_tasks("web", &["local", "web"]);
+    let stall = proxy.backends.stall.lock().await;
+    drop(connection);
+    wait_until(|| lock(&proxy.backends.connect_attempts).len() >= 2).await;
+    // Leave time for several repetitions.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    drop(stall);
+    assert_eq!(client.read_message().await.header("task"), "web");
+    assert_eq!(*lock(&proxy.backends.connect_attempts), ["local", "web"]);
+}
+
+#[tokio::test]
+async fn request_takes_an_idle_connection_to_another_task_if_its_own_is_slow() {
+    let mut proxy = TestProxy::with_limits(|limits| {
+        limits.connect_timeout = Duration::from_millis(20);
+        limits.pool_idle_timeout = Duration::from_secs(600);
+    })
+    .await;
+    proxy.add_echo_service("web", [route("a.test")]).await;
+    proxy.round_trip(GET).await;
+    proxy.set_tasks("web", &["web", "local"]);
+    let _stall = proxy.backends.stall.lock().await;
+    assert_eq!(proxy.round_trip(GET).await.header("task"), "web");
+    assert_eq!(*lock(&proxy.backends.connect_attempts), ["web", "local"]);
 }
 
 #[tokio::test]

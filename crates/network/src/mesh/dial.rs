@@ -306,7 +306,7 @@ async fn connect_worker(
     let max_wait = match caller {
         // Give up early, so that the client can try another backend.
         RemoteCaller::Client(_) => core.config.limits.connect_timeout,
-        // Ingress gives up earlier by itself while it has untried tasks, and can queue only a limited number of retries.
+        // Ingress tries other tasks in the meantime, and can queue only a limited number of retries.
         RemoteCaller::Ingress { .. } => core.config.limits.total_dial_timeout / 3,
     };
     let connected = pool::connect_for_client(core, backend, max_wait).await;
