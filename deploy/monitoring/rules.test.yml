@@ -135,7 +135,7 @@ tests:
     alertname: ClusterNodeDiskFills
     exp_alerts:
     - exp_labels: {severity: warning, cluster: a, node: w1}
-      exp_annotations: {summary: "The data folder of w1 has 5% of its disk left."}
+      exp_annotations: {summary: "The data directory of w1 has 5% of its disk left."}
   - eval_time: 11m
     alertname: ClusterNodeMemoryFills
     exp_alerts:

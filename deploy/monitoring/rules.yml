@@ -54,7 +54,7 @@ groups:
     keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
-      summary: "The data folder of {{ $labels.node }} has {{ $value | humanizePercentage }} of its disk left."
+      summary: "The data directory of {{ $labels.node }} has {{ $value | humanizePercentage }} of its disk left."
   - alert: ClusterNodeMemoryFills
     expr: max by (cluster, node) (cluster_node_memory_ratio) > 0.95
     for: 10m

@@ -130,7 +130,7 @@ fn manager_restored_from_old_copy_must_rejoin() {
     // The next start is refused too, based on the marker file and without a peer's help.
     dir3.assert_start_fails(
         &["--name", "m3"],
-        &["went back in time", "removed.json", "empty data folder"],
+        &["went back in time", "removed.json", "empty data directory"],
     );
     ctl_succeeds(&context, &["manager", "rm", "--force", "m3"]);
     let empty_dir = ManagerDir::new();

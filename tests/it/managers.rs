@@ -137,7 +137,7 @@ fn membership_changes_require_a_reachable_quorum() {
     assert_eq!(dir1.spawn(&[]).wait_for_exit().code, 4, "systemd must not start it again");
     dir1.assert_start_fails(
         &[],
-        &["no longer in the cluster", "removed.json", "empty data folder"],
+        &["no longer in the cluster", "removed.json", "empty data directory"],
     );
     // A manager that was down during its removal exits the same way at its next start.
     let returned = dir2.spawn(&["--name", "m2"]).wait_for_exit();

@@ -176,7 +176,7 @@ fn report_written_file_mounts(
         {
             let text = format!(
                 "{} was written while the container ran, and here such writes would end with the container; mount \
-                 the folder around it, or add `:ro` if the program only reads it",
+                 the directory around it, or add `:ro` if the program only reads it",
                 file.target
             );
             diagnostics.push(Diagnostic::blocking(

@@ -58,7 +58,7 @@ pub(crate) fn list_leftovers(lab: &str, dir: &Path, cgroups: Vec<PathBuf>) -> Ve
     remaining.extend(namespaces(lab).into_iter().map(|name| format!("network namespace {name}")));
     remaining.extend(mounts_below(dir).into_iter().map(|path| format!("mount {}", path.display())));
     if dir.exists() {
-        remaining.push(format!("folder {}", dir.display()));
+        remaining.push(format!("directory {}", dir.display()));
     }
     remaining
 }

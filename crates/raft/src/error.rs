@@ -84,7 +84,7 @@ pub enum StorageError {
     },
     /// The file was written by a member of another cluster.
     #[error(
-        "{} belongs to another cluster ({}, expected {}); use the data folder of this cluster",
+        "{} belongs to another cluster ({}, expected {}); use the data directory of this cluster",
         path.display(), ClusterId(*found), ClusterId(*expected)
     )]
     OtherCluster {
@@ -109,7 +109,7 @@ pub enum StorageError {
         expected: u64,
     },
     /// Another process has locked the directory.
-    #[error("{} is in use by another process; one data folder serves one manager", path.display())]
+    #[error("{} is in use by another process; one data directory serves one manager", path.display())]
     DirLocked {
         /// The lock file.
         path: PathBuf,
@@ -122,8 +122,8 @@ pub enum StorageError {
     },
     /// The keyring lacks the data key of an encrypted file.
     #[error(
-        "{} is encrypted with data key {key_id:016x}, which keys.json of the data folder does not \
-         hold; put that file back, or join again with an empty data folder",
+        "{} is encrypted with data key {key_id:016x}, which keys.json of the data directory does not \
+         hold; put that file back, or join again with an empty data directory",
         path.display()
     )]
     MissingKey {

@@ -352,7 +352,7 @@ fn rollback_message(own: AckedPosition, expected: AckedPosition) -> String {
     };
     format!(
         "the log of this manager went back in time: the others know that it held {}; now it holds {}. Its \
-         folder, disk or machine was put back from a copy, and it must not vote with what it has forgotten. \
+         directory, disk or machine was put back from a copy, and it must not vote with what it has forgotten. \
          Remove it (`clusterctl manager rm`) and let it join again",
         describe(expected),
         describe(own)

@@ -19,7 +19,7 @@ pub enum MountError {
         dir.display()
     )]
     PartDataMissing { part: String, dir: PathBuf },
-    #[error("volume {name}: preparing its folder")]
+    #[error("volume {name}: preparing its directory")]
     PrepareDirectory {
         name: String,
         #[source]
@@ -56,9 +56,9 @@ pub enum TransferError {
     DataMissing(PathBuf),
     #[error("{path}: {source}")]
     Unreadable { path: String, source: io::Error },
-    #[error("{path}: the worker of {node} was started with --allow-bind for other folders")]
+    #[error("{path}: the worker of {node} was started with --allow-bind for other directories")]
     PathNotAllowed { path: String, node: String },
-    #[error("{path} on {node} is not a folder")]
+    #[error("{path} on {node} is not a directory")]
     NotADirectory { path: String, node: String },
     #[error("{RSYNC_NOT_INSTALLED}")]
     RsyncNotInstalled,

@@ -104,13 +104,13 @@ codes! {
     /// This machine's clock is so wrong that the machine would refuse its own certificate.
     ClockOff = "E0204", FailedPrecondition, false, "set this machine's clock, for example with NTP, and try again";
     /// The node was removed from the cluster.
-    Removed = "E0205", PermissionDenied, false, "this node was removed from the cluster; keep the data folder, because a worker's holds its volumes: move it aside, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
+    Removed = "E0205", PermissionDenied, false, "this node was removed from the cluster; keep the data directory, because a worker's holds its volumes: move it aside, join again with an empty data directory and a token, and import the data with `clusterctl volume create --from`";
     /// The request does not fit the current phase of the CA's rotation.
     CaNotNow = "E0206", FailedPrecondition, false, "`clusterctl cluster ca info` shows where the change of the CA stands";
     /// There is no unlock key, because autolock is off.
     NotLocked = "E0207", FailedPrecondition, false, "`clusterctl cluster autolock on` locks the managers";
     /// The node's certificate expired more than 30 days ago. Joining again ends the node's containers.
-    TooLate = "E0208", PermissionDenied, false, "keep the data folder, because it holds the node's volumes: move it aside, remove the node, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
+    TooLate = "E0208", PermissionDenied, false, "keep the data directory, because it holds the node's volumes: move it aside, remove the node, join again with an empty data directory and a token, and import the data with `clusterctl volume create --from`";
     /// This user or `admin.json` was revoked.
     Revoked = "E0209", PermissionDenied, false, "ask an administrator for a new context (`clusterctl user create`), or import a manager's admin.json";
     /// The user's role, stacks or allowances do not permit this. The message lists what is missing, and the command that
@@ -374,7 +374,9 @@ mod tests {
     #[test]
     fn expired_or_removed_worker_hint_keeps_volumes() {
         for hint in [Code::TooLate.hint(), Code::Removed.hint()] {
-            assert!(hint.contains("keep the data folder") && hint.contains("volume create --from"));
+            assert!(
+                hint.contains("keep the data directory") && hint.contains("volume create --from")
+            );
         }
     }
 

@@ -184,7 +184,7 @@ impl Client {
             ))
             .hint(
                 "import a new one: another administrator makes it with `clusterctl user create`, and managers \
-                 have admin.json in their data folders",
+                 have admin.json in their data directories",
             );
         }
         let mut error = Error::unreachable(format!(
@@ -246,7 +246,7 @@ fn connect_hint(error: &ConnectError) -> Option<&'static str> {
         | ConnectError::WrongPeer { .. }
         | ConnectError::LocalCertIssuerRejected { .. } => Some(
             "`clusterctl context ls` lists all contexts; if this cluster's CA was replaced, another administrator \
-             makes a new one with `clusterctl user create`, and managers have admin.json in their data folders",
+             makes a new one with `clusterctl user create`, and managers have admin.json in their data directories",
         ),
         ConnectError::NotTls { .. } | ConnectError::WrongProtocol { .. } => {
             Some("check the managers' addresses in the context (`clusterctl context show`)")

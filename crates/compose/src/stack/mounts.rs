@@ -311,7 +311,7 @@ pub fn shared_bind_notices(services: &[(&str, YamlField<'_>)]) -> Vec<StackNotic
     let notice = |(dir, users): (String, Vec<(&str, YamlField<'_>)>)| {
         let names: Vec<&str> = users.iter().map(|(key, _)| *key).collect();
         users[0].1.notice(format!(
-            "{dir} is a folder of each node: {} see the same files only on one node, where \
+            "{dir} is a directory of each node: {} see the same files only on one node, where \
              `placement: {{constraints: [node.hostname == NAME]}}` under `deploy` keeps them",
             names.join(" and ")
         ))

@@ -145,7 +145,7 @@ async fn copy_to_task(
         && requires_dir(path)
         && (is_dir_content(path) || !source_metadata.is_dir())
     {
-        return Err(Error::refused(format!("the container has no folder {path}")));
+        return Err(Error::refused(format!("the container has no directory {path}")));
     }
     let UnpackTarget { dir: target_dir, name } =
         unpack_target(&absolutize_dot_dot(from), &dest.path, dest.kind);

@@ -59,7 +59,7 @@ pub struct ExecArgs {
     user: Option<String>,
 
     /// Working directory in the container
-    #[arg(long, short, value_name = "FOLDER")]
+    #[arg(long, short, value_name = "DIR")]
     workdir: Option<String>,
 
     /// Run the program from this image instead, beside the task

@@ -95,7 +95,7 @@ pub struct RunArgs {
     user: Option<String>,
 
     /// Working directory in the container
-    #[arg(long, short, value_name = "FOLDER")]
+    #[arg(long, short, value_name = "DIR")]
     workdir: Option<String>,
 
     /// type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G][,volume-opt=KEY=VALUE][,tmpfs-size=…]

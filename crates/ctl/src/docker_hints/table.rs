@@ -71,7 +71,7 @@ const RUN_HINT: &str =
     "`clusterctl service create IMAGE [ARG]...` keeps it running; `run` is for programs that exit";
 const SNAPSHOT_HINT: &str = "here snapshots go by time: `--snapshot-every 1h --snapshot-keep 3`";
 const COMPOSE_HINT: &str =
-    "`clusterctl stack deploy` runs the Compose file of this folder on the cluster";
+    "`clusterctl stack deploy` runs the Compose file of this directory on the cluster";
 const START_HINT: &str = "`clusterctl service scale SERVICE=N` starts N tasks";
 const STATS_HINT: &str =
     "`clusterctl top` shows the resource use of services, and `clusterctl top SERVICE` its tasks";
@@ -188,7 +188,10 @@ pub const COMMANDS: &[(&str, CommandMapping)] = &[
         "volume export",
         Hint("`clusterctl volume backup` stores a volume; `clusterctl cp` copies files out"),
     ),
-    ("volume import", Hint("`clusterctl volume create --from NODE:PATH` takes a folder of a node")),
+    (
+        "volume import",
+        Hint("`clusterctl volume create --from NODE:PATH` takes a directory of a node"),
+    ),
     ("volume list", Alias("volume ls")),
     ("volume prune", Hint(VOLUME_PRUNE_HINT)),
     ("volume remove", Alias("volume rm")),

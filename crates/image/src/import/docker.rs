@@ -84,7 +84,7 @@ fn read_entries(context: &ImportContext<'_>) -> Result<Vec<DockerManifestEntry>>
     entries.map(Option::unwrap_or_default).map_err(|e| {
         let reason = match ManifestOrIndex::parse(&bytes, "manifest.json") {
             Ok(_) => {
-                "it is that of a folder of skopeo's `dir:` or Podman's `docker-dir`: write an \
+                "it is that of a directory of skopeo's `dir:` or Podman's `docker-dir`: write an \
                  `oci-archive` or `docker-archive`"
             }
             Err(_) => "it is not a list of images",

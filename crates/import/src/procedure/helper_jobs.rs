@@ -275,12 +275,12 @@ async fn run_mirror_jobs(
         for path in &backup_dirs {
             ctx.print_progress(format!(
                 "warning: files that were changed after the move are saved in {location}/{path}; take what you \
-                 need, and remove that folder"
+                 need, and remove that directory"
             ));
         }
         if backup_dirs.len() >= MAX_PRINTED_PATHS {
             ctx.print_progress(format!(
-                "warning: {location} may have more folders with saved files"
+                "warning: {location} may have more directories with saved files"
             ));
         }
     }

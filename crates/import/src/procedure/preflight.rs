@@ -345,7 +345,7 @@ fn ensure_app_dir_not_copied(
     };
     dirs.iter().find(contains_app_dir).map_or(Ok(()), |dir| {
         let message = format!("{} is within {}, which is copied", ctx.app_dir.display(), dir.path);
-        Err(Error::refused(message).hint("choose another folder with --dir"))
+        Err(Error::refused(message).hint("choose another directory with --dir"))
     })
 }
 

@@ -26,7 +26,7 @@ pub async fn run(
         if ctx.client.all_services(false).await?.iter().any(|service| is_in_stack(service, name)) {
             let message = format!("{dir} knows of no move of {name}");
             return Err(Error::refused(message)
-                .hint("run this in the folder where you ran --go, or give the same --dir"));
+                .hint("run this in the directory where you ran --go, or give the same --dir"));
         }
         ctx.print_progress(format!(
             "{name} is not in the cluster, and {dir} knows of no move: nothing to do"
@@ -112,7 +112,7 @@ async fn run_steps(
     }
     if needs_copy {
         ctx.print_progress(
-            "step 2 of 3: copying the data that was written here into Docker's folders",
+            "step 2 of 3: copying the data that was written here into Docker's directories",
         );
         ctx.enter_phase(progress, MigrationPhase::CopyingBack)?;
         Box::pin(volumes::copy_back(ctx, &dirs, since_ms)).await?;
@@ -146,7 +146,7 @@ fn guard_changed_dirs(
         let message = "going back would overwrite or delete files that were changed after the move";
         let back_command = ctx.command_with_flag("--back");
         return Err(Error { causes, ..Error::refused(message) }.hint(format!(
-            "copy the ones that you need to another folder, then run `{back_command} --overwrite-changes`; \
+            "copy the ones that you need to another directory, then run `{back_command} --overwrite-changes`; \
              `{back_command} --keep-old-data` keeps them, but does not copy the cluster's data back"
         )));
     }
@@ -197,7 +197,7 @@ async fn run_preflight_checks(
     since_ms: Option<u64>,
 ) -> Result<Vec<ChangedDir>, Error> {
     if keep_old_data && progress.phase == MigrationPhase::CopyingBack {
-        return Err(Error::refused("Docker's folders are partly overwritten already")
+        return Err(Error::refused("Docker's directories are partly overwritten already")
             .hint("leave out --keep-old-data, so that the copy is completed"));
     }
     docker::ensure_members_exist(ctx, progress).await?;

@@ -128,7 +128,7 @@ pub async fn reissue_if_invalid(context: &ManagerContext, keys: &KeyStore) -> an
         },
         Err(_) => bail!(
             "this manager's certificate expired at {}, and its own log does not say that it is a \
-             member of the cluster: join again with an empty data folder (--join, --token)",
+             member of the cluster: join again with an empty data directory (--join, --token)",
             cluster_identity::format_date(leaf.not_after)
         ),
     };
@@ -270,7 +270,7 @@ async fn reconcile_lock(
             keys.set_lock(unlock_key, rotation_index, index)?;
         }
         keys.store_identity(&context.identity.identity())?;
-        tracing::info!(locked, "data folder locked or unlocked to match the cluster's setting");
+        tracing::info!(locked, "data directory locked or unlocked to match the cluster's setting");
     }
     // The snapshot makes the older log segments obsolete, which removes the data that was encrypted with older keys.
     context.raft.write_snapshot().await;

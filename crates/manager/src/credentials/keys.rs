@@ -35,7 +35,7 @@ pub enum KeyStoreError {
         #[source]
         source: std::io::Error,
     },
-    #[error("{} is damaged; put it back from a backup of this manager, or join again with an empty data folder", path.display())]
+    #[error("{} is damaged; put it back from a backup of this manager, or join again with an empty data directory", path.display())]
     Damaged { path: PathBuf },
     #[error("{} has version {found}, and this binary reads only version {VERSION}", path.display())]
     UnsupportedVersion { path: PathBuf, found: u32 },

@@ -81,7 +81,7 @@ pub fn load_pending(data_dir: &Path) -> anyhow::Result<Option<BootstrapRecord>> 
     match std::fs::read(&path) {
         Ok(bytes) => {
             let damaged =
-                || format!("{} is damaged; remove the folder to start over", path.display());
+                || format!("{} is damaged; remove the directory to start over", path.display());
             let value: serde_json::Value = serde_json::from_slice(&bytes).with_context(damaged)?;
             match value["version"].as_u64() {
                 Some(found) if found > u64::from(FORMAT_VERSION) => anyhow::bail!(

@@ -12,7 +12,7 @@ use crate::cli::ManagerArgs;
 use crate::credentials::keys::KeyStore;
 
 /// The error text for a data directory whose log is missing.
-const MISSING_LOG_ERROR: &str = "holds a manager's certificate but no log: the folder is damaged. Do not restore it from a \
+const MISSING_LOG_ERROR: &str = "holds a manager's certificate but no log: the directory is damaged. Do not restore it from a \
                     copy, which lacks what this manager promised since: remove the manager \
                     (`clusterctl manager rm`) and join again with an empty one (--join, --token)";
 
@@ -55,7 +55,7 @@ pub async fn load_or_obtain(
         // An expired certificate is not fatal: see `certificates::reissue_if_invalid`.
         let identity = keys.load_identity().with_context(|| {
             format!(
-                "cannot use {}; restore this file alone, or join again with an empty data folder",
+                "cannot use {}; restore this file alone, or join again with an empty data directory",
                 Identity::path(&cli.data_dir).display()
             )
         })?;
@@ -70,8 +70,8 @@ pub async fn load_or_obtain(
     }
     if has_log()? {
         bail!(
-            "{} holds a manager's log but no certificate: the folder is damaged; restore identity.json \
-             alone, or join again with an empty folder",
+            "{} holds a manager's log but no certificate: the directory is damaged; restore identity.json \
+             alone, or join again with an empty directory",
             cli.data_dir.display()
         );
     }

@@ -90,7 +90,7 @@ fn refusal_to_error(status: &tonic::Status) -> anyhow::Error {
 /// This manager was removed from the cluster, so retrying is pointless.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this manager was removed from the cluster; to join again, use an empty data folder (--join, --token)"
+    "this manager was removed from the cluster; to join again, use an empty data directory (--join, --token)"
 )]
 pub struct ManagerRemovedError;
 

@@ -152,7 +152,7 @@ impl HostSetupArgs {
             DataDirOwner::load(&self.data_dir).with_context(|| format!("cannot use {dir}"))?;
         match owner {
             Some(owner) if owner.role != Role::Manager => bail!(
-                "field `--data-dir`: {dir} belongs to a {}; a manager needs a folder of its own",
+                "field `--data-dir`: {dir} belongs to a {}; a manager needs a directory of its own",
                 owner.role
             ),
             owner => Ok(owner),

@@ -41,7 +41,7 @@ struct RemovalMarker {
 /// The manager that owns the data directory was removed from the cluster. A restart would fail the same way.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{reason}; {} says so. To join again, use an empty data folder (--join, --token)",
+    "{reason}; {} says so. To join again, use an empty data directory (--join, --token)",
     path.display()
 )]
 pub struct ManagerRemovedError {

@@ -189,7 +189,7 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     let new_key = get_unlock_key(&cluster, true).await;
     for manager in &cluster.managers[..2] {
         eventually("the new lock", async || {
-            manager.read_log().matches("data folder locked").nth(1).map(|_| ())
+            manager.read_log().matches("data directory locked").nth(1).map(|_| ())
         })
         .await;
     }

@@ -150,7 +150,7 @@ fn check_mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
         check_text("subpath", &options.subpath)?;
         if !options.subpath.is_empty() && !options.subpath.split('/').all(is_normal_segment) {
             let problem = format!(
-                "`{}` is no folder of a volume; write for example a/b",
+                "`{}` is not a directory inside a volume; write for example a/b",
                 excerpt(&options.subpath)
             );
             return invalid("subpath", problem);

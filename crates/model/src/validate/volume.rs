@@ -118,7 +118,7 @@ pub fn data_settings(settings: &DataSettings) -> Result<(), ValidationError> {
         );
     }
     if !is_valid_target || target.contains(char::is_control) {
-        let forms = "write s3:https://HOST/BUCKET, sftp:USER@HOST:/FOLDER or an absolute path";
+        let forms = "write s3:https://HOST/BUCKET, sftp:USER@HOST:/DIRECTORY or an absolute path";
         return invalid(
             "backup_to",
             format!("`{}` is no place for backups; {forms}", excerpt(target)),

@@ -133,7 +133,7 @@ pub async fn start_adopting_shim(
 /// Creates the container's directory and writes its spec. Returns the timeout for starting the shim.
 fn prepare_dir(entry: &ContainerEntry) -> Result<Duration> {
     let dir = entry.dir.path();
-    fs::create_dir(dir).map_err(io_error("make the container's folder", dir))?;
+    fs::create_dir(dir).map_err(io_error("make the container's directory", dir))?;
     if entry.isolation != IsolationRecord::default() {
         let path = entry.dir.isolation_path();
         write_json(&path, &entry.isolation, false).map_err(io_error("write", &path))?;

@@ -206,7 +206,7 @@ const CHECKS: &[PreflightCheck] = &[
     PreflightCheck {
         name: "overlay",
         role: WORKER,
-        rationale: "a container's root is an overlay of its image's layers in the state folder",
+        rationale: "a container's root is an overlay of its image's layers in the state directory",
         evaluate: worker::overlay,
     },
     PreflightCheck {

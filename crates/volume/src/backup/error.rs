@@ -42,7 +42,7 @@ pub enum BackupError {
 
     #[error("the managers named no repository")]
     NoRepository,
-    #[error("{}: the worker of {node} was started with --allow-bind for other folders", path.display())]
+    #[error("{}: the worker of {node} was started with --allow-bind for other directories", path.display())]
     PathNotAllowed { path: PathBuf, node: String },
     #[error("there is no backup {} at {address}", if id.is_empty() { "of this volume" } else { id })]
     NotFound { id: String, address: String },

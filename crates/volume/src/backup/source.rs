@@ -179,7 +179,7 @@ fn prepare_snapshot(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> 
                     && data.join(&relative_path).symlink_metadata().is_ok_and(is_subvolume)
                 {
                     return Err(io::Error::other(format!(
-                        "`{}` in it is a btrfs subvolume, which backups would leave out: replace it by a folder",
+                        "`{}` in it is a btrfs subvolume, which backups would leave out: replace it by a directory",
                         relative_path.display()
                     )));
                 }

@@ -114,7 +114,7 @@ fn mount_source(
     if is_bind && allowed_binds.iter().any(|dir| resolved.starts_with(dir)) {
         Ok(resolved)
     } else {
-        Err(format!("{device}: the worker was started with --allow-bind for other folders"))
+        Err(format!("{device}: the worker was started with --allow-bind for other directories"))
     }
 }
 

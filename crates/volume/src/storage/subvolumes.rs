@@ -210,7 +210,7 @@ impl CopySubvolumes {
         }
         if let Some(nested) = self.file_systems.find_nested_subvolume(&data)? {
             return Err(io::Error::other(format!(
-                "`{}` in it is a btrfs subvolume, which cannot be set aside: replace it by a folder",
+                "`{}` in it is a btrfs subvolume, which cannot be set aside: replace it by a directory",
                 nested.strip_prefix("data/").unwrap_or(&nested)
             )));
         }

@@ -193,13 +193,15 @@ fn check_data_dir(data_dir: &Path, ca_digest: &CaDigest) -> anyhow::Result<()> {
     };
     if owner.role != Role::Worker {
         let role = owner.role;
-        bail!("field `--data-dir`: {path} belongs to a {role}; a worker needs a folder of its own");
+        bail!(
+            "field `--data-dir`: {path} belongs to a {role}; a worker needs a directory of its own"
+        );
     }
     if !owner.has_trusted_ca(ca_digest) {
         bail!(
             "this machine is a worker of cluster {} already, and the token is of another cluster; to \
              move it, drain and remove it there (`clusterctl node rm`), `systemctl disable --now \
-             {UNIT}`, and use an empty data folder; keep {path}, because it holds the node's volumes, \
+             {UNIT}`, and use an empty data directory; keep {path}, because it holds the node's volumes, \
              which `clusterctl volume create --from` imports",
             owner.cluster_id
         );

@@ -28,13 +28,13 @@ pub enum JoinError {
     )]
     WrongRole,
     #[error(
-        "field `--token`: the data folder {dir} belongs to a node of cluster {cluster_id}, and the \
-         token to another cluster; leave out --token, or use an empty data folder and keep this one, \
+        "field `--token`: the data directory {dir} belongs to a node of cluster {cluster_id}, and the \
+         token to another cluster; leave out --token, or use an empty data directory and keep this one, \
          because it holds the node's volumes"
     )]
     OtherCluster { dir: String, cluster_id: String },
     #[error(
-        "field `--data-dir`: {dir} belongs to the {role} {node_id}; a worker needs a folder of its \
+        "field `--data-dir`: {dir} belongs to the {role} {node_id}; a worker needs a directory of its \
          own"
     )]
     OtherRole { dir: String, role: Role, node_id: String },

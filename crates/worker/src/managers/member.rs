@@ -36,7 +36,7 @@ pub enum MemberFileError {
     },
     #[error(
         "the file {} has version {found}, and this program knows version {VERSION}: start the newer \
-         cluster-worker that wrote this folder",
+         cluster-worker that wrote this directory",
         path.display()
     )]
     UnknownVersion { path: PathBuf, found: u32 },

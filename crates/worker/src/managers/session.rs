@@ -90,7 +90,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[error(
     "this node was removed from the cluster, and its containers were told to stop; keep the data \
-     folder, because it holds the node's volumes: move it aside, start the worker with an empty data folder \
+     directory, because it holds the node's volumes: move it aside, start the worker with an empty data directory \
      and a join token, and import the data with `clusterctl volume create --from`"
 )]
 pub struct NodeRemovedError;

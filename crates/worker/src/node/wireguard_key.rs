@@ -30,7 +30,7 @@ pub enum KeyFileError {
     Encode(#[source] serde_json::Error),
     #[error(
         "the file {} has version {found}, and this program knows version {VERSION}: start the newer \
-         cluster-worker that wrote this folder",
+         cluster-worker that wrote this directory",
         path.display()
     )]
     UnknownVersion { path: PathBuf, found: u32 },

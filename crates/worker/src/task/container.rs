@@ -55,7 +55,7 @@ pub enum ContainerBuildError {
     },
     #[error(
         "mount {target}: this node's worker does not allow binds from {}; it was started with \
-         --allow-bind for other folders",
+         --allow-bind for other directories",
         source_path.display()
     )]
     BindNotAllowed { target: String, source_path: PathBuf },

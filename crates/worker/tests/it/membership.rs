@@ -74,7 +74,7 @@ async fn removed_node_stops_its_tasks_and_exits() {
     session.close_with_error(ApiError::new(Code::Removed, "gone").into()).await;
     let failure = tokio::time::timeout(HANG_TIMEOUT, scope.failed()).await.unwrap();
     assert!(failure.error.contains("removed from the cluster"), "{failure}");
-    assert!(failure.error.contains("keep the data folder"), "{failure}");
+    assert!(failure.error.contains("keep the data directory"), "{failure}");
     assert!(host.containers().await.is_empty());
     host.stop_worker(scope).await;
 }

@@ -78,7 +78,7 @@ impl LocalMount<'_, '_> {
         match self.classify(path, hidden_paths)? {
             MountPurpose::Credentials => {
                 return Err(self.item.error(format!(
-                    "{path} holds your personal credentials; put the files that the service needs into a folder beside this file"
+                    "{path} holds your personal credentials; put the files that the service needs into a directory beside this file"
                 )));
             }
             MountPurpose::SourceCode => self.notice(format!(

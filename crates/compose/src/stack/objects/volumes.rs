@@ -83,7 +83,7 @@ impl StackObjects<'_> {
             spec.options.get("device").filter(|path| is_bind && !path.starts_with('/'));
         if let Some(path) = relative_bind_path {
             return Err(declared.error(format!(
-                "`{path}` is a folder beside this file, which nodes do not have; mount it at the service, as ./data:/data"
+                "`{path}` is a directory beside this file, which nodes do not have; mount it at the service, as ./data:/data"
             )));
         }
         let checked = volume_spec_from_pb(spec.clone()).map_err(|error| error.to_string());

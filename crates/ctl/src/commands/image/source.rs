@@ -23,7 +23,7 @@ pub fn open_archive(source: &Path) -> Result<ArchiveReader, Error> {
         return Ok(Box::new(io::stdin()));
     }
     if source.is_dir() {
-        return Err(Error::usage(format!("{name} is a folder"))
+        return Err(Error::usage(format!("{name} is a directory"))
             .hint(format!("pack it first: tar -C {name} -c . | clusterctl image load -")));
     }
     match File::open(source) {

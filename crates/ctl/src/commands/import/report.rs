@@ -118,7 +118,7 @@ fn write_and_validate(
     let origin = files::prepare_files(&mut application, &draft.root).map_err(|error| {
         Error::refused(format!("writing the Compose file in {}", application.folder.display()))
             .cause(error.to_string())
-            .hint("name another folder with --dir")
+            .hint("name another directory with --dir")
     })?;
     // The application has already moved into the cluster and is stopped on Docker, so there is nothing to review.
     if files::has_migration_started(&application) {

@@ -60,7 +60,7 @@ pub async fn run(args: &MetricsConfigArgs, invocation: &mut Invocation) -> Resul
     } else if let Some(previous) = previous {
         let expires = text::format_until(previous.ends_at_ms, scraping.now_ms);
         printer.message(&format!(
-            "warning: the token in this folder was replaced and ends {expires}: copy the new one there"
+            "warning: the token in this directory was replaced and ends {expires}: copy the new one there"
         ));
     } else if !is_registered {
         let path = args.out.join(TOKEN_FILE);

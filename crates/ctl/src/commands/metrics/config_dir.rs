@@ -45,7 +45,7 @@ impl ConfigDir {
             return Ok(());
         }
         let message = format!("{} exists, and was not written for this cluster", path.display());
-        Err(Error::refused(message).hint("choose another folder, or remove the file"))
+        Err(Error::refused(message).hint("choose another directory, or remove the file"))
     }
 
     /// Writes `text` to a temporary file, which replaces the file `name` when it is committed.

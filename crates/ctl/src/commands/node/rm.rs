@@ -97,7 +97,7 @@ pub(super) async fn remove_node(
     if !removed.set_aside.is_empty() {
         invocation.printer.message(&format!(
                 "notice: node {} had the set-aside data {}, which `clusterctl volume restore` can no longer bring \
-                 back; keep its data folder if you may need that",
+                 back; keep its data directory if you may need that",
                 node.name,
                 one_line(&removed.set_aside.join(", "))
             ));

@@ -110,7 +110,7 @@ fn host_dir_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
     let first = dirs.first()?;
     let list = dirs.iter().copied().collect::<Vec<_>>().join(", ");
     Some(format!(
-        "notice: {list}: a folder of the node that runs the service, and has to be there; written as ./{} it would be a \
+        "notice: {list}: a directory of the node that runs the service, and has to be there; written as ./{} it would be a \
          volume, which goes where the service goes",
         first.rsplit('/').next().unwrap_or_default()
     ))

@@ -26,12 +26,12 @@ const PROJECT_NAME_VAR: &str = "COMPOSE_PROJECT_NAME";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ComposeFileArgs {
-    /// Name of the stack (default: `name:` in the file, else the name of its folder)
+    /// Name of the stack (default: `name:` in the file, else the name of its directory)
     #[arg(value_name = "STACK")]
     stack: Option<String>,
 
     /// Compose file, or `-` for standard input; if repeated, later files override earlier ones (default: $COMPOSE_FILE,
-    /// or compose.yaml or docker-compose.yml in this folder)
+    /// or compose.yaml or docker-compose.yml in this directory)
     #[arg(long = "compose-file", short = 'c', short_alias = 'f', value_name = "FILE")]
     files: Vec<PathBuf>,
 

@@ -279,7 +279,7 @@ fn impact_notice(operation: BackupOperation, volume: &Volume, part: &VolumePart)
         return (size > 0).then(|| {
             let (space, time) = (format_bytes(size), format_restore_time(size));
             format!(
-                "The newest backup of {name} is restored into a scratch folder: {space}, {time}."
+                "The newest backup of {name} is restored into a scratch directory: {space}, {time}."
             )
         });
     }

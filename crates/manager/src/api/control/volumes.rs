@@ -103,7 +103,7 @@ pub async fn create_volume(
             let state = context.read(false).await?.state;
             let is_valid_path = from_path.starts_with('/') && !from_path.contains("/../");
             if !is_valid_path || spec.is_external() {
-                let problem = "write the absolute path of a folder on that node";
+                let problem = "write the absolute path of a directory on that node";
                 return Err(ApiError::invalid_field("from_path", problem));
             }
             let node = find_worker(&state, name_or_id)?;
@@ -124,7 +124,7 @@ pub async fn create_volume(
             }
         }
         (None, true) => {
-            return Err(ApiError::invalid_field("live", "needs a folder to import"));
+            return Err(ApiError::invalid_field("live", "needs a directory to import"));
         }
     };
     context.propose(command).await?;
@@ -311,8 +311,8 @@ async fn require_usable_volume(context: &ManagerContext, name: &str) -> Result<(
         return Ok(());
     }
     let message = format!(
-        "volume `{name}` was made by an earlier release: a folder of each node that used it, which only \
-         removing the node or the folder ends"
+        "volume `{name}` was made by an earlier release: a directory of each node that used it, which only \
+         removing the node or the directory ends"
     );
     Err(ApiError::new(Code::NotNow, message))
 }

@@ -101,7 +101,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         row(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
     }
     if !source.dropped_managers.is_empty() {
-        row("", "they must be off for good; each may join again with an empty data folder");
+        row("", "they must be off for good; each may join again with an empty data directory");
     }
     // Each run generates a new id, so a dry run must not show one.
     let id =
@@ -228,7 +228,7 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let dir = cli.data_dir.display();
     let lock = match source.unlock_key {
         Some(_) => {
-            "\nThe folder is locked as before: the manager wants the unlock key when it starts. Take admin.json away once \
+            "\nThe directory is locked as before: the manager wants the unlock key when it starts. Take admin.json away once \
              it is imported, because it gives access to that key."
         }
         None => "",

@@ -189,7 +189,7 @@ pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let dir = &cli.data_dir;
     if Identity::path(dir).exists() || RaftNode::dir_has_log(&OsDisk, &raft_dir(dir))? {
         bail!(
-            "{} (--data-dir) belongs to a manager already: give a new folder, or recover from this \
+            "{} (--data-dir) belongs to a manager already: give a new directory, or recover from this \
              one with --from-data",
             dir.display()
         );

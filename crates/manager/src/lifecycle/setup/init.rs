@@ -125,7 +125,7 @@ pub fn run(init: &InitArgs) -> anyhow::Result<()> {
         let Some(context) = ContextFile::load(&admin_path).ok().filter(|_| !has_joined) else {
             bail!(
                 "this machine is a manager of cluster {} already, which it joined: a new cluster needs \
-                 another machine, or an empty data folder (now {})",
+                 another machine, or an empty data directory (now {})",
                 owner.cluster_id,
                 host.data_dir.display()
             );

@@ -58,7 +58,7 @@ pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
     if let Some(owner) = owner.filter(|owner| !owner.has_trusted_ca(&token.ca_digest)) {
         bail!(
             "this machine is a manager of cluster {} already, and the token is of another cluster; to \
-             move it, remove it there (`clusterctl manager rm`) and use an empty data folder (now {})",
+             move it, remove it there (`clusterctl manager rm`) and use an empty data directory (now {})",
             owner.cluster_id,
             host.data_dir.display()
         );

@@ -86,7 +86,7 @@ fn probe_overlay(dir: &Path) -> io::Result<()> {
     fs::write(subdir("lower").join("below"), b"1")?;
     if !supports_d_type(dir)? {
         return Err(io::Error::other(
-            "its folders do not tell the types of files (as XFS made with ftype=0), so what containers \
+            "its directories do not tell the types of files (as XFS made with ftype=0), so what containers \
              remove would show again",
         ));
     }

@@ -271,7 +271,7 @@ impl Primaries {
         let listing = self.transport.list(&outgoing.copy_dir).await?;
         if let Some(nested) = &listing.nested {
             return Err(io::Error::other(format!(
-                "`{nested}` in it is a btrfs subvolume, which copies would leave out: replace it by a folder"
+                "`{nested}` in it is a btrfs subvolume, which copies would leave out: replace it by a directory"
             )));
         }
         Ok(MountedPart { outgoing, base, subvolumes, listing, space, _mount_ref: mount_ref })

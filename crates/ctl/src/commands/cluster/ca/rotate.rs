@@ -66,7 +66,7 @@ pub async fn run(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(),
         invocation.printer.message(
             "done: the old CA is no longer valid. There are new join tokens (`clusterctl cluster \
              token`). Users who did not renew need a new context: `clusterctl user rm NAME`, then \
-             `user create NAME --role ROLE`; import copies of admin.json again from a manager's folder",
+             `user create NAME --role ROLE`; import copies of admin.json again from a manager's directory",
         );
     }
     invocation.printer.print_line(&digest)
