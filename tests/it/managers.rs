@@ -112,8 +112,12 @@ fn membership_changes_require_a_reachable_quorum() {
     drop(second);
     wait_for_roles(context, &["m1 leader", "(m2 voter)", "m3 voter"], SHORT_TIMEOUT);
     let info = ctl(context, &["cluster", "info"]);
-    assert!(info.stderr.contains("warning: manager m2 (voter) is not heard"), "{info:?}");
-    ctl_fails(context, &["manager", "demote", "m3"], &["E0113", "without m3, 1 of 2", "m2 (for"]);
+    assert!(info.stderr.contains("warning: manager m2 (voter) has been unreachable"), "{info:?}");
+    ctl_fails(
+        context,
+        &["manager", "demote", "m3"],
+        &["E0113", "without m3, only 1 of 2", "m2 (for"],
+    );
     ctl_fails(context, &["manager", "rm", "m3"], &["E0113", "m2 (for"]);
     ctl_succeeds(context, &["manager", "rm", "m2"]);
     wait_for_roles(context, &["m1 leader", "m3 voter"], SHORT_TIMEOUT);
@@ -263,7 +267,7 @@ fn dead_manager_is_replaced_by_a_spare() {
     // Without a spare, the dead manager is not replaced, and `manager ls` reports why.
     until("the reason", Duration::from_secs(30), || {
         let output = ctl(context, &["manager", "ls"]);
-        let has_reason = output.stderr.contains("no spare is there to replace it");
+        let has_reason = output.stderr.contains("there is no spare to replace it");
         if has_reason { Ok(()) } else { Err(format!("{output:?}")) }
     });
     let _fourth = dir4.join(&dir1, "m4", &["--spare"]);

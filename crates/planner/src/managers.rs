@@ -78,7 +78,7 @@ fn check_quorum(voters: &[&ManagerPeer], when: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{when} {reachable} of {} voters {} heard and {needed} are needed; not heard: {}",
+        "{when} only {reachable} of {} voters {} reachable, and a quorum needs {needed}. Unreachable: {}",
         voters.len(),
         if reachable == 1 { "is" } else { "are" },
         format_peers(&unreachable)
@@ -96,7 +96,7 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
             _ => Err(format!("manager {id} is not in the group")),
         };
     };
-    check_quorum(&voters, "now").map_err(|error| {
+    check_quorum(&voters, "at present,").map_err(|error| {
         format!("{error}. Start them again; if they are lost for good: `cluster-manager recover`")
     })?;
     let name = &peer.name;
@@ -104,7 +104,9 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
         VoterChange::Promote(_) if peer.is_voter => return Ok(()),
         VoterChange::Promote(_) if !peer.is_reachable() => {
             let downtime = duration::format_rounded(peer.since_contact_ms);
-            return Err(format!("{name} is not heard (for {downtime}): start it, then promote it"));
+            return Err(format!(
+                "{name} has been unreachable for {downtime}: start it, then promote it"
+            ));
         }
         VoterChange::Promote(_) if peer.lag > MAX_PROMOTION_LAG => {
             let lag = peer.lag;
@@ -151,14 +153,16 @@ pub fn plan_replacement(peers: &[ManagerPeer], dead_after_ms: u64) -> VoterRepla
         .min_by_key(|peer| (peer.lag, peer.id));
     let Some(spare) = spare else {
         return VoterReplacement::Blocked(format!(
-            "{} is not heard for {dead_for} and no spare is there to replace it; join one with \
+            "{} has been unreachable for {dead_for}, and there is no spare to replace it; join one with \
              `cluster-manager --join … --spare`",
             dead.name
         ));
     };
     let voters_after: Vec<&ManagerPeer> =
         voters.iter().copied().filter(|peer| peer.id != dead.id).chain([spare]).collect();
-    match check_quorum(&voters, "now").and_then(|()| check_quorum(&voters_after, "afterwards")) {
+    match check_quorum(&voters, "at present,")
+        .and_then(|()| check_quorum(&voters_after, "afterwards,"))
+    {
         Ok(()) => VoterReplacement::Swap { promote: spare.id, demote: dead.id },
         Err(error) => {
             VoterReplacement::Blocked(format!("{} cannot be replaced: {error}", dead.name))

@@ -31,7 +31,7 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
         // `heard` means reachable, and `silent_ms` is the time for which the manager has been unreachable.
         } else if !manager.heard && manager.silent_ms > 0 {
             let seconds = manager.silent_ms / 1000;
-            let mut text = format!("({role}) is not heard for {seconds} s");
+            let mut text = format!("({role}) has been unreachable for {seconds} s");
             if seconds >= MIN_SILENCE_FOR_REMOVAL_SECS {
                 text += &format!(
                     "; start it, or, if it is gone for good, {remove_command} and join another"

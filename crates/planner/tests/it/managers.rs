@@ -45,14 +45,22 @@ fn refusals_name_unreachable_peers_and_a_remedy() {
     for (letters, change, expected) in [
         ("v", VoterChange::Demote(NodeId(1)), ["m1 is the only voter", "promote a spare"]),
         ("v", VoterChange::Remove(NodeId(1)), ["m1 is the only voter", "join another"]),
-        ("vS", VoterChange::Promote(NodeId(2)), ["m2 is not heard (for 1 minute)", "start it"]),
+        (
+            "vS",
+            VoterChange::Promote(NodeId(2)),
+            ["m2 has been unreachable for 1 minute", "start it"],
+        ),
         (
             "vvV",
             VoterChange::Demote(NodeId(2)),
-            ["without m2, 1 of 2 voters is heard", "m3 (for 1 minute)"],
+            ["without m2, only 1 of 2 voters is reachable", "m3 (for 1 minute)"],
         ),
-        ("vvV", VoterChange::Remove(NodeId(1)), ["2 are needed", "demote or remove those first"]),
-        ("vVV", VoterChange::Remove(NodeId(3)), ["now 1 of 3 voters is heard", "recover"]),
+        (
+            "vvV",
+            VoterChange::Remove(NodeId(1)),
+            ["a quorum needs 2", "demote or remove those first"],
+        ),
+        ("vVV", VoterChange::Remove(NodeId(3)), ["only 1 of 3 voters is reachable", "recover"]),
         (
             "vVVs",
             VoterChange::Promote(NodeId(4)),
@@ -95,7 +103,7 @@ fn dead_voter_is_replaced_by_best_spare() {
     ));
     // Without a quorum, no replacement is possible.
     assert!(
-        matches!(plan_replacement(&parse_peers("vVVs"), REPLACE_AFTER_MS), VoterReplacement::Blocked(reason) if reason.contains("2 are needed"))
+        matches!(plan_replacement(&parse_peers("vVVs"), REPLACE_AFTER_MS), VoterReplacement::Blocked(reason) if reason.contains("a quorum needs 2"))
     );
     let mut two_spares = parse_peers("vvVss");
     two_spares[3].lag = 7;

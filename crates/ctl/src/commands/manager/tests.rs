@@ -26,7 +26,7 @@ fn managers() -> pb::ListManagersResponse {
             manager("m3", "spare", 0),
         ],
         from_leader: true,
-        warnings: vec!["manager m2 is not heard".into()],
+        warnings: vec!["manager m2 is unreachable".into()],
         ..Default::default()
     }
 }
@@ -46,7 +46,7 @@ fn ls_shows_reachability_and_warnings() {
         ["m1", "id-m1", "10.0.0.1:7100", "leader (answering)", "yes", "0", "0.1.0"]
     );
     assert_eq!(lines[2], ["m2", "id-m2", "10.0.0.1:7100", "voter", "not for 1m5s", "65", "0.1.0"]);
-    assert_eq!(output.err, "warning: manager m2 is not heard\n");
+    assert_eq!(output.err, "warning: manager m2 is unreachable\n");
     let (output, _manager) = run(script(), &["manager", "ls", "--output", "json"]);
     let rows: serde_json::Value = serde_json::from_str(&output.out).unwrap();
     assert_eq!((&rows[1]["role"], &rows[1]["heard"]), (&"voter".into(), &false.into()));
@@ -81,7 +81,7 @@ fn maintenance_settings_are_updated_and_shown() {
             replace_dead_managers_after_ms: 300_000,
             state_hash: "abcd".into(),
             index: 7,
-            warnings: vec!["manager m2 is not heard".into()],
+            warnings: vec!["manager m2 is unreachable".into()],
             ..Default::default()
         },
         ..Default::default()
