@@ -195,6 +195,7 @@ fn cp_and_run_work(cluster: &Cluster, dir: &tempfile::TempDir) {
     assert!(dir.path().join("new/deep/file").is_file());
     cluster.ctl_fails(1, &["/none: No such file"], &["cp", "box.1:/none", &path("none")]);
     cluster.ctl_fails(1, &["there is no such file"], &["cp", &path("none"), "box.1:/"]);
+    cluster.ctl_fails(1, &["Not a directory"], &["cp", &path("back/file"), "box.1:/"]);
     cluster.ctl_fails(
         1,
         &["/etc/hosts: it is mounted"],

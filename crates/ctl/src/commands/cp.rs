@@ -6,7 +6,7 @@ mod tests;
 mod transfer;
 
 use std::fs;
-use std::io::IsTerminal as _;
+use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 
 use cluster_client::Error;
@@ -65,8 +65,9 @@ pub async fn run(args: &CpArgs, invocation: &mut Invocation) -> Result<(), Error
             copy_to_task(args, &mut RemoteContainer::new(invocation.client()?, task), from, path)
                 .await
         }
-        (CopyLocation::Task { .. }, _) => Err(Error::usage("both are in tasks")
-            .hint("copy through a pipe: clusterctl cp ONE:PATH - | clusterctl cp - OTHER:FOLDER")),
+        (CopyLocation::Task { .. }, _) => Err(Error::usage("both are in tasks").hint(
+            "copy through a pipe: clusterctl cp ONE:PATH - | clusterctl cp - OTHER:DIRECTORY",
+        )),
         _ => {
             Err(Error::usage("neither is in a task")
                 .hint("name one TASK:PATH, for example web.1:/srv"))
@@ -131,11 +132,14 @@ async fn copy_to_task(
     // Without `--follow-link`, a dangling symlink can be copied too.
     let source_metadata =
         if args.follow_link { fs::metadata(from) } else { fs::symlink_metadata(from) };
-    let Ok(source_metadata) = source_metadata else {
-        return Err(Error::refused(format!(
-            "cannot copy {from}: there is no such file or directory"
-        )));
-    };
+    let source_metadata = source_metadata.map_err(|error| {
+        Error::refused(match error.kind() {
+            ErrorKind::NotFound => {
+                format!("cannot copy {from}: there is no such file or directory")
+            }
+            _ => format!("cannot copy {from}: {error}"),
+        })
+    })?;
     let dest = container.stat(path).await?;
     if source_metadata.is_dir() && dest.kind == PathKind::File {
         return Err(Error::refused(format!("{path} is a file, and {from} is a directory")));
