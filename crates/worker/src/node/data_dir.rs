@@ -5,6 +5,7 @@
 //! | `LOCK` | locked by the process that uses the directory |
 //! | `worker.sock` | the socket through which `cluster-worker image …` reaches the running worker |
 //! | `identity.json` | key, certificate, CA |
+//! | `joining.pem` | the private key of a join that has not succeeded yet |
 //! | `member.json` | node name, boot counter, known managers |
 //! | `duplicate` | exists if another server runs as this node, and has that server's address |
 //! | `copied-<number>/` | the earlier contents of such a directory, after its server has joined as a new node |
