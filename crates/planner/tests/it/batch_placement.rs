@@ -4,7 +4,7 @@
 use cluster_model::{NodeId, ServiceId, Task};
 use proptest::prelude::*;
 
-use crate::placing::{
+use crate::placement_params::{
     NodeParams, PlacementParams, any_node_params, any_placement_params, build_world,
 };
 use crate::world::{TestWorld, spec};

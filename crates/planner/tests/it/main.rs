@@ -27,6 +27,7 @@ mod modes;
 mod networks;
 mod node_resources;
 mod placement;
+mod placement_params;
 mod placing;
 mod preemption;
 mod properties;
