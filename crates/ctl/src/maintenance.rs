@@ -77,7 +77,20 @@ impl<'a> MaintenanceRun<'a> {
         let mut client = invocation.client()?;
         let (deadline, mut has_waited) = (Instant::now() + EXPIRY_TIMEOUT, false);
         loop {
-            let cluster = client.get_cluster(GetClusterRequest::default()).await?;
+            let cluster = match client.get_cluster(GetClusterRequest::default()).await {
+                // The interrupted command may have just stopped a server, or moved load to the others.
+                Err(error)
+                    if has_waited
+                        && waits::is_temporary(&error)
+                        && Instant::now() < deadline + waits::RECOVERY_TIMEOUT =>
+                {
+                    invocation.printer.message(&format!("  waiting: {}", error.message));
+                    client.leave_manager();
+                    tokio::time::sleep(waits::POLL_INTERVAL).await;
+                    continue;
+                }
+                result => result?,
+            };
             let Some(other) = cluster.maintenance.as_ref().filter(|record| record.is_valid) else {
                 let (holder, renewal) = (RandomState::new().hash_one(0) | 1, JoinSet::new());
                 return Ok(Self {
@@ -233,5 +246,34 @@ impl<'a> MaintenanceRun<'a> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::control::v1::ChangeMaintenanceResponse;
+    use cluster_wire::ApiError;
+
+    use super::*;
+    use crate::testing::fake::ManagerScript;
+    use crate::testing::run;
+
+    #[test]
+    fn wait_for_an_interrupted_command_outlasts_a_temporary_error() {
+        let mut calls = 0;
+        let script = ManagerScript::default()
+            .with_handler(move |_: &GetClusterRequest| {
+                calls += 1;
+                // The command reads the cluster once before it waits.
+                if calls == 3 {
+                    return Err(ApiError::new(Code::QuorumAtRisk, "a manager is away"));
+                }
+                let maintenance = Some(Maintenance { is_valid: calls <= 2, ..Default::default() });
+                Ok(GetClusterResponse { maintenance, ..Default::default() })
+            })
+            .with_handler(|_: &ChangeMaintenanceRequest| Ok(ChangeMaintenanceResponse::default()));
+        let (output, _) = run(script, &["cluster", "update", "--end-maintenance"]);
+        assert_eq!(output.code, 0, "{}", output.err);
+        assert!(output.err.contains("waiting: a manager is away"), "{}", output.err);
     }
 }

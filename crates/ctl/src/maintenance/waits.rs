@@ -38,7 +38,7 @@ const MAX_LAG: u64 = 100;
 /// The result of a check: `None` if the wait is over, and otherwise its cause.
 pub type Obstacle = Result<Option<String>, Error>;
 
-fn is_temporary(error: &Error) -> bool {
+pub(super) fn is_temporary(error: &Error) -> bool {
     use Code::{Busy, NoLeader, QuorumAtRisk, Stopping, UnknownOutcome, VersionMoved};
     matches!(error.exit, Exit::Unreachable | Exit::TimedOut)
         || matches!(
