@@ -76,6 +76,7 @@ impl<'a> MaintenanceRun<'a> {
     pub async fn open(invocation: &'a mut Invocation, command: String) -> Result<Self, Error> {
         let mut client = invocation.client()?;
         let (deadline, mut has_waited) = (Instant::now() + EXPIRY_TIMEOUT, false);
+        let mut has_reported_error = false;
         loop {
             let cluster = match client.get_cluster(GetClusterRequest::default()).await {
                 // The interrupted command may have just stopped a server, or moved load to the others.
@@ -84,7 +85,9 @@ impl<'a> MaintenanceRun<'a> {
                         && waits::is_temporary(&error)
                         && Instant::now() < deadline + waits::RECOVERY_TIMEOUT =>
                 {
-                    invocation.printer.message(&format!("  waiting: {}", error.message));
+                    if !std::mem::replace(&mut has_reported_error, true) {
+                        invocation.printer.message(&format!("  waiting: {}", error.message));
+                    }
                     client.leave_manager();
                     tokio::time::sleep(waits::POLL_INTERVAL).await;
                     continue;
@@ -265,7 +268,7 @@ mod tests {
             .with_handler(move |_: &GetClusterRequest| {
                 calls += 1;
                 // The command reads the cluster once before it waits.
-                if calls == 3 {
+                if matches!(calls, 3 | 4) {
                     return Err(ApiError::new(Code::QuorumAtRisk, "a manager is away"));
                 }
                 let maintenance = Some(Maintenance { is_valid: calls <= 2, ..Default::default() });
@@ -274,6 +277,6 @@ mod tests {
             .with_handler(|_: &ChangeMaintenanceRequest| Ok(ChangeMaintenanceResponse::default()));
         let (output, _) = run(script, &["cluster", "update", "--end-maintenance"]);
         assert_eq!(output.code, 0, "{}", output.err);
-        assert!(output.err.contains("waiting: a manager is away"), "{}", output.err);
+        assert_eq!(output.err.matches("waiting: a manager is away").count(), 1, "{}", output.err);
     }
 }
