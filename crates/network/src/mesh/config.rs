@@ -56,7 +56,7 @@ pub struct MeshLimits {
     pub connections_per_port: usize,
     /// Maximum number of UDP flows, across all ports and including flows from other workers.
     pub udp_flows: usize,
-    /// Maximum number of connections from other workers, including idle connections.
+    /// Maximum number of connections from other workers, including idle connections. Each worker keeps four idle ones.
     pub mesh_connections: usize,
     /// Maximum number of connections from ingress to tasks.
     pub ingress_connections: usize,
@@ -108,7 +108,7 @@ impl Default for MeshLimits {
         MeshLimits {
             connections_per_port: 10_000,
             udp_flows: 65_536,
-            mesh_connections: 20_000,
+            mesh_connections: 25_000,
             ingress_connections: 50_000,
             backlog: 1024,
             connect_timeout: Duration::from_millis(1250),

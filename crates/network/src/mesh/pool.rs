@@ -7,10 +7,12 @@
 //! process. When a node is removed from the endpoints, the maintenance task monitors the node until its connections
 //! have drained.
 
+mod outage;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
@@ -27,17 +29,25 @@ use super::preamble::{PING, PREAMBLE_LEN};
 use super::table::OutlierId;
 use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
+use outage::{NodeOutage, OutageProbe};
 
 /// Maximum number of idle connections to one worker, including the returned ones. Each ping closes one surplus connection.
 const MAX_IDLE_PER_NODE: usize = 32;
 
 #[derive(Default)]
-pub(super) struct ConnectionPools(Mutex<HashMap<String, Arc<NodePool>>>);
+pub(super) struct ConnectionPools {
+    by_node: Mutex<HashMap<String, Arc<NodePool>>>,
+    /// The probes by node and address. A node that returns while its connections drain keeps its probe.
+    probes: Mutex<ProbesByNode>,
+}
+
+type ProbesByNode = HashMap<(String, SocketAddr), Weak<Mutex<OutageProbe>>>;
 
 struct NodePool {
     node_id: String,
     addr: SocketAddr,
     idle: Mutex<Vec<WorkerConnection>>,
+    probe: Arc<Mutex<OutageProbe>>,
     handshakes: HandshakeLimit,
     refill_wakeup: Notify,
     /// Cancelled when the node has no backends any more, or its address has changed.
@@ -58,7 +68,7 @@ pub(super) struct WorkerConnection {
 impl ConnectionPools {
     /// Applies the nodes of a new snapshot: starts pools for new nodes and retires the pools of removed nodes.
     pub fn sync_nodes(&self, core: &Arc<MeshCore>, nodes: &HashMap<String, Arc<Backend>>) {
-        let mut pools = lock(&self.0);
+        let mut pools = lock(&self.by_node);
         pools.retain(|id, pool| {
             let is_current = nodes.get(id).is_some_and(|b| b.node_mesh_addr == pool.addr);
             if !is_current {
@@ -66,14 +76,20 @@ impl ConnectionPools {
             }
             is_current
         });
+        let mut probes = lock(&self.probes);
+        probes.retain(|_, probe| probe.strong_count() > 0);
         for (id, backend) in nodes {
             if *id == core.config.node_id || pools.contains_key(id) {
                 continue;
             }
+            let known_probe = probes.entry((id.clone(), backend.node_mesh_addr)).or_default();
+            let probe = known_probe.upgrade().unwrap_or_default();
+            *known_probe = Arc::downgrade(&probe);
             let pool = Arc::new(NodePool {
                 node_id: id.clone(),
                 addr: backend.node_mesh_addr,
                 idle: Mutex::default(),
+                probe,
                 handshakes: HandshakeLimit::default(),
                 refill_wakeup: Notify::new(),
                 retired: core.stop.child_token(),
@@ -85,7 +101,7 @@ impl ConnectionPools {
 
     /// Takes a pooled connection that appears to be alive, and triggers a refill if fewer than `min_idle` remain.
     pub fn take(&self, node_id: &str, min_idle: usize) -> Option<WorkerConnection> {
-        let pool = lock(&self.0).get(node_id).cloned()?;
+        let pool = lock(&self.by_node).get(node_id).cloned()?;
         let taken = pool.pop();
         if lock(&pool.idle).len() < min_idle {
             pool.refill_wakeup.notify_one();
@@ -95,7 +111,7 @@ impl ConnectionPools {
 
     /// Keeps a connection for the next client, unless its pool is full or has been retired.
     pub fn put_back(&self, connection: WorkerConnection) {
-        let pool = lock(&self.0).get(&connection.node_id).cloned();
+        let pool = lock(&self.by_node).get(&connection.node_id).cloned();
         if let Some(pool) = pool.filter(|pool| pool.addr == connection.addr) {
             let mut idle = lock(&pool.idle);
             if idle.len() < MAX_IDLE_PER_NODE {
@@ -106,14 +122,14 @@ impl ConnectionPools {
 
     /// Discards the node's idle connections, so that the maintenance task checks again whether the node responds.
     pub fn discard_idle(&self, node_id: &str) {
-        if let Some(pool) = lock(&self.0).get(node_id).cloned() {
+        if let Some(pool) = lock(&self.by_node).get(node_id).cloned() {
             lock(&pool.idle).clear();
             pool.refill_wakeup.notify_one();
         }
     }
 
     fn contains(&self, node_id: &str) -> bool {
-        lock(&self.0).contains_key(node_id)
+        lock(&self.by_node).contains_key(node_id)
     }
 }
 
@@ -126,6 +142,11 @@ impl NodePool {
             }
         }
         None
+    }
+
+    /// Reserves an idle connection for pings during an outage, unless a usable one is reserved already.
+    fn reserve_probe(&self) {
+        lock(&self.probe).renew(|| self.pop());
     }
 
     fn pop_oldest(&self) -> Option<WorkerConnection> {
@@ -157,7 +178,7 @@ pub(super) async fn connect_for_client(
     backend: &Backend,
     max_wait: Duration,
 ) -> Option<io::Result<WorkerConnection>> {
-    let Some(pool) = lock(&core.pools.0).get(&backend.node_id).cloned() else {
+    let Some(pool) = lock(&core.pools.by_node).get(&backend.node_id).cloned() else {
         return Some(Box::pin(connect(core, &backend.node_id, backend.node_mesh_addr)).await);
     };
     let is_responsive = || !core.table().is_unresponsive(&backend.node_id, Instant::now());
@@ -214,6 +235,7 @@ async fn run_maintenance(core: Arc<MeshCore>, pool: Arc<NodePool>) {
         () = restart_on_panic("connection pool", || maintain_pool(&core, &pool)) => {}
         () = pool.retired.cancelled() => {}
     }
+    pool.reserve_probe();
     lock(&pool.idle).clear();
     monitor_draining_node(&core, &pool).await;
 }
@@ -223,7 +245,9 @@ async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
     let mut delay = limits.backoff;
     let mut outage = NodeOutage::default();
     loop {
-        match ping_and_refill(core, pool).await {
+        let check = ping_and_refill(core, pool).await;
+        pool.reserve_probe();
+        match check {
             Ok(()) => {
                 core.table().clear_outlier(&OutlierId::Node(pool.node_id.clone()));
                 (delay, outage) = (limits.backoff, NodeOutage::default());
@@ -238,7 +262,7 @@ async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
                 lock(&pool.idle).clear();
                 let outlier = OutlierId::Node(pool.node_id.clone());
                 core.table().mark_outlier(outlier, Instant::now());
-                outage.record_failure(core, pool);
+                outage.record_failure(core, pool, limits.peer_timeout);
                 sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
                 // Keep the back-off short, because clients wait until this loop detects the recovery.
                 delay = (delay * 2).min(limits.backoff * 2);
@@ -265,50 +289,22 @@ async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
     while pool.prune_and_count() < limits.idle_per_node {
         let connection = connect(core, &pool.node_id, pool.addr).await?;
         lock(&pool.idle).push(connection);
+        pool.reserve_probe();
     }
     Ok(())
 }
 
-/// Tracks how long a node has been unresponsive.
-#[derive(Default)]
-struct NodeOutage {
-    since: Option<Instant>,
-    /// Whether the node's connections have already been aborted during this outage.
-    has_aborted: bool,
-}
-
-impl NodeOutage {
-    /// Records a failed check, and aborts the node's connections once the outage exceeds the peer timeout.
-    fn record_failure(&mut self, core: &MeshCore, pool: &NodePool) {
-        let since = *self.since.get_or_insert_with(Instant::now);
-        if !self.has_aborted && since.elapsed() >= core.config.limits.peer_timeout {
-            self.has_aborted = true;
-            tracing::info!(
-                node_id = pool.node_id,
-                "worker is unresponsive; aborting its connections"
-            );
-            core.counters.nodes_lost.add(1);
-            core.table().abort_node_connections(&pool.node_id);
-        }
-    }
-}
-
-/// Lets the connections to a node without backends drain for as long as the node responds. They are aborted after two
-/// consecutive failed checks.
+/// Lets the connections to a node without backends drain for as long as the node responds. The wait for a reply
+/// is shorter than for other nodes, because a node that is down also loses its backends.
 async fn monitor_draining_node(core: &MeshCore, pool: &NodePool) {
     let mut outage = NodeOutage::default();
-    let mut failures = 0;
     while core.table().has_node_connections(&pool.node_id) && !core.pools.contains(&pool.node_id) {
         match connect(core, &pool.node_id, pool.addr).await {
-            Ok(_) => (failures, outage) = (0, NodeOutage::default()),
-            Err(_) => {
-                failures += 1;
-                if failures == 2 {
-                    // Backdate the outage, so that `record_failure` aborts the connections now.
-                    outage.since = Instant::now().checked_sub(core.config.limits.peer_timeout);
-                }
-                outage.record_failure(core, pool);
+            Ok(connection) => {
+                outage = NodeOutage::default();
+                lock(&pool.probe).renew(|| Some(connection));
             }
+            Err(_) => outage.record_failure(core, pool, core.config.limits.reply_timeout),
         }
         tokio::select! {
             () = sleep(core.config.limits.ping_interval) => {}

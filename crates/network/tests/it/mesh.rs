@@ -5,6 +5,7 @@ mod handover;
 pub mod harness;
 mod host_ports;
 mod ingress;
+mod slow_workers;
 mod stalled_readers;
 mod traffic;
 mod udp;

@@ -13,9 +13,9 @@ use futures::future::join_all;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 
 use super::harness::{MeshCluster, free_port, unique_loopback, with_timeout};
+use super::slow_workers::spawn_proxy;
 
 #[tokio::test]
 async fn clients_do_not_notice_dead_backends() {
@@ -71,8 +71,7 @@ async fn clients_wait_for_a_restarting_worker() {
             cluster.workers[0].mesh.counters().pool_misses.get() > 0
         })
         .await;
-        let (_, frozen) = watch::channel(false);
-        spawn_freezable_proxy(mesh_addr, cluster.workers[1].mesh.mesh_addr(), frozen).await;
+        spawn_proxy(mesh_addr, cluster.workers[1].mesh.mesh_addr()).await;
         wait_until("refusal of the unknown task", || {
             cluster.workers[1].mesh.counters().peer_refused.get() > 0
         })
@@ -184,75 +183,6 @@ async fn connections_close_when_container_or_node_is_gone() {
     assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a", "a recovered node is used again");
     cluster.workers[1].mesh.unregister_container("a");
     assert!(with_timeout(local.read_u8()).await.is_err());
-}
-
-#[tokio::test]
-async fn unresponsive_worker_is_avoided_and_its_connections_reset() {
-    let mut cluster = MeshCluster::new(2).await;
-    let local = cluster.start_container(0, "a").await;
-    let remote = cluster.start_container(1, "b").await;
-    let (freeze_tx, freeze_rx) = watch::channel(false);
-    let proxy_addr = SocketAddr::from((unique_loopback(), free_port()));
-    spawn_freezable_proxy(proxy_addr, cluster.workers[1].mesh.mesh_addr(), freeze_rx).await;
-    let proxied = Backend { node_mesh_addr: proxy_addr, ..cluster.backend(&remote) };
-    let snapshot = cluster.next_snapshot(vec![cluster.backend(&local), proxied]);
-    for worker in &cluster.workers {
-        worker.mesh.apply(snapshot.clone()).await;
-    }
-    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
-    let (mut frozen_stream, name) = cluster.open_connection(0).await.unwrap();
-    assert_eq!(name, "b");
-    freeze_tx.send(true).unwrap();
-    for _ in 0..5 {
-        assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
-    }
-    // The worker is now marked as unresponsive, so it is no longer the first choice for any client.
-    let retries = cluster.workers[0].mesh.counters().retries.get();
-    for _ in 0..5 {
-        assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
-    }
-    assert_eq!(cluster.workers[0].mesh.counters().retries.get(), retries);
-    let error = with_timeout(frozen_stream.read_u8()).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    freeze_tx.send(false).unwrap();
-    with_timeout(async {
-        while cluster.fetch_backend_name(0).await.unwrap() != "b" {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
-}
-
-/// Spawns a proxy from `addr` to `target`. While frozen, it accepts and keeps connections but forwards no data, like a
-/// stopped process.
-async fn spawn_freezable_proxy(
-    addr: SocketAddr,
-    target: SocketAddr,
-    frozen: watch::Receiver<bool>,
-) {
-    let listener = TcpListener::bind(addr).await.unwrap();
-    let pump = |mut from: tokio::net::tcp::OwnedReadHalf,
-                mut to: tokio::net::tcp::OwnedWriteHalf,
-                mut frozen: watch::Receiver<bool>| async move {
-        let mut buffer = [0; 4096];
-        while let Ok(read) = from.read(&mut buffer).await {
-            let _ = frozen.wait_for(|frozen| !frozen).await;
-            if read == 0 || to.write_all(&buffer[..read]).await.is_err() {
-                break;
-            }
-        }
-    };
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let Ok(server) = TcpStream::connect(target).await else {
-                continue;
-            };
-            let (client_read, client_write) = client.into_split();
-            let (server_read, server_write) = server.into_split();
-            tokio::spawn(pump(client_read, server_write, frozen.clone()));
-            tokio::spawn(pump(server_read, client_write, frozen.clone()));
-        }
-    });
 }
 
 #[tokio::test]
