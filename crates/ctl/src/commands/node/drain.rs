@@ -79,10 +79,11 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     }
     if !args.force {
         // The forecast only adds warnings, so its failure does not prevent the drain.
-        let forecast = fetch_forecast(&mut client, request.clone()).await.unwrap_or_default();
-        drain_warnings(&forecast, &node.name)
-            .iter()
-            .for_each(|line| invocation.printer.message(line));
+        let warnings = match fetch_forecast(&mut client, request.clone()).await {
+            Ok(forecast) => drain_warnings(&forecast, &node.name),
+            Err(error) => vec![format!("the effects of the drain are not known: {error}")],
+        };
+        warnings.iter().for_each(|line| invocation.printer.message(line));
     }
     let deadline_ms = request.drain_deadline_ms;
     if args.propose.is_set() {
@@ -176,9 +177,13 @@ pub async fn fetch_forecast(
 }
 
 /// Returns a warning if the drain is too large for one forecast, so that a plan may omit some of its effects.
-pub fn truncation_warning(forecast: &ForecastResponse) -> Option<String> {
-    let text = "the drain is too large to predict completely, so tasks that are not listed may also be affected";
-    forecast.truncated.then(|| text.to_owned())
+pub fn truncation_warning(forecast: &ForecastResponse, node: &str) -> Option<String> {
+    forecast.truncated.then(|| {
+        format!(
+            "the drain is too large to predict completely, so it may affect further tasks and second copies; \
+             `clusterctl node ps {node}` and `clusterctl volume ls` list them"
+        )
+    })
 }
 
 /// Returns a warning for each task that blocks the drain or whose move interrupts its service.
@@ -199,7 +204,7 @@ fn drain_warnings(forecast: &ForecastResponse, node: &str) -> Vec<String> {
             "and {omitted} more: `clusterctl node drain --dry-run {node}` names them"
         ));
     }
-    lines.extend(truncation_warning(forecast));
+    lines.extend(truncation_warning(forecast, node));
     lines
 }
 

@@ -95,6 +95,18 @@ fn drain_warns_if_its_forecast_is_incomplete() {
 }
 
 #[test]
+fn drain_continues_with_a_warning_if_its_forecast_fails() {
+    let script =
+        ManagerScript { node_sequence: vec![node("active", 2, &[])], ..Default::default() }
+            .with_failure::<control::ForecastRequest, control::ForecastResponse>(
+            cluster_wire::error::unknown_rpc("Forecast"),
+        );
+    let (output, _) = run(script, &["node", "drain", "--detach", "worker-1"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert!(output.err.contains("the effects of the drain are not known"), "{}", output.err);
+}
+
+#[test]
 fn drain_fails_if_node_is_reactivated() {
     let node_sequence = vec![node("active", 2, &[]), node("active", 2, &[])];
     let (output, _manager) =

@@ -110,7 +110,7 @@ async fn task_effects(
             worker.name
         )));
     }
-    effects.extend(truncation_warning(&forecast));
+    effects.extend(truncation_warning(&forecast, &worker.name));
     Ok(effects)
 }
 

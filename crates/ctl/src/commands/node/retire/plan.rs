@@ -135,7 +135,10 @@ impl Retirement<'_> {
             .map(|copy| {
                 format!("{} loses its second copy, because no other server can hold it.", copy.part)
             })
-            .chain(truncation_warning(&forecast).map(|text| format!("{}: {text}.", worker.name)))
+            .chain(
+                truncation_warning(&forecast, &worker.name)
+                    .map(|text| format!("{}: {text}.", worker.name)),
+            )
             .collect())
     }
 
