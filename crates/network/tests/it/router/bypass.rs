@@ -98,7 +98,18 @@ impl BypassCluster {
     /// Connects as ingress does, and returns both ends after a message has passed.
     async fn connect(&self) -> (TaskStream, TcpStream) {
         let socket = &self.meshes.workers[0].ingress_socket;
-        let mut client = with_timeout(TaskStream::connect(socket, TASK, PORT)).await.unwrap();
+        let connect = async {
+            loop {
+                match TaskStream::connect(socket, TASK, PORT).await {
+                    // While routers are updated, this thread is in their namespaces, where the meshes' checks fail.
+                    Err(error) if error.kind() == std::io::ErrorKind::HostUnreachable => {
+                        sleep(Duration::from_millis(10)).await;
+                    }
+                    connected => return connected.unwrap(),
+                }
+            }
+        };
+        let mut client = with_timeout(connect).await;
         client.write_all(b"request").await.unwrap();
         loop {
             let (mut server, source) = with_timeout(self.listener.accept()).await.unwrap();
