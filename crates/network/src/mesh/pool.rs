@@ -37,7 +37,8 @@ const MAX_IDLE_PER_NODE: usize = 32;
 #[derive(Default)]
 pub(super) struct ConnectionPools {
     by_node: Mutex<HashMap<String, Arc<NodePool>>>,
-    /// The probes by node and address. A node that returns while its connections drain keeps its probe.
+    /// The connections that are reserved for pings during an outage. They outlive a pool while its node's connections
+    /// drain, so that a node that returns keeps its probe.
     probes: Mutex<ProbesByNode>,
 }
 

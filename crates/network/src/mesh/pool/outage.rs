@@ -1,7 +1,7 @@
 //! Decides when a worker that fails its checks is lost, so that the connections to it must be aborted.
 //!
 //! A busy worker can miss the timeout of every handshake while it still serves its established connections. A reply
-//! to a ping on an established connection, the *probe*, therefore restarts the wait, however late it arrives.
+//! to a ping on an established connection, the *probe*, therefore restarts the wait for the abort.
 //!
 //! *Limit:* the other worker closes the probe at its idle timeout, and when its mesh hands over to a new process. Only a
 //! successful handshake can replace it.
